@@ -24,14 +24,14 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::disk::{DISK_BUDGET_BYTES, DiskShare, SPOOL_MEMORY_BYTES};
-use self::fairness::{Allocation, Ranking};
-pub(crate) use self::overload::Deployment;
-use self::overload::{Incidents, Limit};
+use self::fairness::{Allocation, EvictionRanking};
+pub(crate) use self::overload::DeploymentKind;
+use self::overload::{OverloadIncidents, OverloadLimit};
 use self::permits::ClientUsage;
-pub(crate) use self::permits::{Backlog, ClientId, ConnectionPermit, Direction, RequestPermit};
-use self::refusals::Refusals;
-pub(crate) use self::refusals::{ConnectionLimit, Refused};
-use self::weak_list::Roster;
+pub(crate) use self::permits::{BodyDirection, ClientId, ConnectionPermit, RequestPermit, StreamBacklog};
+use self::refusals::ConnectionRefusals;
+pub(crate) use self::refusals::{ConnectionLimit, UnloggedRefusals};
+use self::weak_list::WeakList;
 use crate::clock::now_ms;
 
 /// The requests that may be in flight for each connection that is allowed.
@@ -41,7 +41,7 @@ const MAX_UNIDENTIFIED: u32 = 256;
 
 /// The connections and requests of all clients.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientLimiter {
     pub(crate) connections: AtomicU32,
     requests: AtomicU32,
     /// The file descriptors for connections and requests. Each may need one.
@@ -50,10 +50,10 @@ pub(crate) struct Clients {
     /// The size of all buffered uploads.
     spooled_bytes: AtomicU64,
     by_client: Mutex<HashMap<IpAddr, Arc<ClientUsage>>>,
-    connection_permits: Roster<ConnectionPermit>,
-    rankings: Mutex<HashMap<LimitedResource, Ranking>>,
-    incidents: Incidents,
-    pub(crate) refusals: Refusals,
+    connection_permits: WeakList<ConnectionPermit>,
+    rankings: Mutex<HashMap<LimitedResource, EvictionRanking>>,
+    incidents: OverloadIncidents,
+    pub(crate) refusals: ConnectionRefusals,
     /// Starts the task that calls [`Self::check_memory`].
     pub(crate) supervision: Once,
 }
@@ -67,7 +67,7 @@ enum LimitedResource {
     Service(usize),
 }
 
-impl Default for Clients {
+impl Default for ClientLimiter {
     fn default() -> Self {
         // The process raises its limit to the maximum. An eighth stays free for files and idle connections to instances.
         let descriptors = getrlimit(Resource::Nofile).maximum.and_then(|limit| u32::try_from(limit).ok());
@@ -79,16 +79,16 @@ impl Default for Clients {
             is_memory_short: AtomicBool::new(false),
             spooled_bytes: AtomicU64::new(0),
             by_client: Mutex::default(),
-            connection_permits: Roster::default(),
+            connection_permits: WeakList::default(),
             rankings: Mutex::default(),
-            incidents: Incidents::default(),
-            refusals: Refusals::default(),
+            incidents: OverloadIncidents::default(),
+            refusals: ConnectionRefusals::default(),
             supervision: Once::new(),
         }
     }
 }
 
-impl Clients {
+impl ClientLimiter {
     /// Takes a connection in. [`Self::admit`] decides about it, once its client is known.
     pub(crate) fn accept(&'static self, peer: IpAddr, limits: &ProxyDefinition) -> Option<Arc<ConnectionPermit>> {
         let permit = Arc::new(ConnectionPermit::new(self, peer));
@@ -96,7 +96,7 @@ impl Clients {
         if is_flooded
             && !self.try_evict(
                 LimitedResource::Connections,
-                Limit::Connections(limits.max_connections),
+                OverloadLimit::Connections(limits.max_connections),
                 Allocation::from(&permit),
             )
         {
@@ -112,7 +112,7 @@ impl Clients {
     pub(crate) fn admit(&self, permit: &Arc<ConnectionPermit>, client: ClientId, limits: &ProxyDefinition) -> bool {
         let usage = permit.assign(client);
         if usage.connections.load(Relaxed) > limits.max_client_connections {
-            self.incidents.note(Limit::Client(limits.max_client_connections), || usage.client.to_string());
+            self.incidents.note(OverloadLimit::Client(limits.max_client_connections), || usage.client.to_string());
             self.refusals.count(ConnectionLimit::Client, usage.client.address);
             return false;
         }
@@ -127,9 +127,9 @@ impl Clients {
 
     fn find_capacity(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
         let (limit, counted_as) = if self.connections.load(Relaxed) > limits.max_connections {
-            (Limit::Connections(limits.max_connections), ConnectionLimit::Proxy)
+            (OverloadLimit::Connections(limits.max_connections), ConnectionLimit::Proxy)
         } else if self.lacks_descriptors() {
-            (Limit::Descriptors(self.max_descriptors), ConnectionLimit::Descriptors)
+            (OverloadLimit::Descriptors(self.max_descriptors), ConnectionLimit::Descriptors)
         } else {
             return true;
         };
@@ -146,14 +146,18 @@ impl Clients {
         if let Some(usage) = permit.connection.usage()
             && usage.requests.load(Relaxed) > limits.max_client_connections * REQUESTS_PER_CONNECTION
         {
-            self.incidents.note(Limit::Client(limits.max_client_connections), || usage.client.to_string());
+            self.incidents.note(OverloadLimit::Client(limits.max_client_connections), || usage.client.to_string());
             return Err(Reason::ClientBusy);
         }
 
         let has_capacity = if self.requests.load(Relaxed) > limits.max_connections * REQUESTS_PER_CONNECTION {
-            self.try_evict(LimitedResource::Requests, Limit::Requests(limits.max_connections), Allocation::from(permit))
+            self.try_evict(
+                LimitedResource::Requests,
+                OverloadLimit::Requests(limits.max_connections),
+                Allocation::from(permit),
+            )
         } else if self.lacks_descriptors() {
-            let limit = Limit::Descriptors(self.max_descriptors);
+            let limit = OverloadLimit::Descriptors(self.max_descriptors);
             self.try_evict(LimitedResource::Requests, limit.clone(), Allocation::from(permit))
                 || self.try_evict(LimitedResource::Connections, limit, Allocation::from(&permit.connection))
         } else {
@@ -164,7 +168,7 @@ impl Clients {
 
     /// Tries to find a place for a request whose service has reached its `max_requests`.
     pub(crate) fn try_evict_at_service(&self, permit: &Arc<RequestPermit>, service: &str, max_requests: u32) -> bool {
-        let limit = Limit::Service { name: service.to_owned(), max_requests };
+        let limit = OverloadLimit::Service { name: service.to_owned(), max_requests };
         self.try_evict(LimitedResource::Service(permit.pool_id.load(Relaxed)), limit, Allocation::from(permit))
     }
 
@@ -174,7 +178,7 @@ impl Clients {
         self.rankings.lock().retain(|_, ranking| ranking.is_current(now_ms));
 
         let budget_bytes = memory::budget_bytes(limits);
-        let usage = memory::Census::measure(self.requests_in_flight());
+        let usage = memory::MemoryUsage::measure(self.requests_in_flight());
         self.is_memory_short.store(usage.is_short_of(budget_bytes), Relaxed);
 
         let interval = usage.time_to_fill(budget_bytes);
@@ -183,7 +187,7 @@ impl Clients {
     }
 
     /// The limits that were reached in the last minute.
-    pub(crate) fn problems(&self, deployment: Deployment<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
+    pub(crate) fn problems(&self, deployment: DeploymentKind<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
         self.incidents.problems(deployment, limits)
     }
 
@@ -205,12 +209,12 @@ impl Clients {
     }
 
     /// Ends another's connection or request in favour of a newcomer, if that is fair.
-    fn try_evict(&self, resource: LimitedResource, limit: Limit, newcomer: Allocation) -> bool {
+    fn try_evict(&self, resource: LimitedResource, limit: OverloadLimit, newcomer: Allocation) -> bool {
         let now_ms = now_ms();
         let mut rankings = self.rankings.lock();
         let ranking = rankings.entry(resource).or_default();
         if !ranking.is_current(now_ms) {
-            *ranking = Ranking::new(
+            *ranking = EvictionRanking::new(
                 self.allocations(resource).into_iter().filter(|allocation| !allocation.is(&newcomer)),
                 now_ms,
             );

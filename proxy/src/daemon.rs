@@ -11,7 +11,7 @@ mod sites;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use follower::Origin;
-pub(crate) use mesh::{Unneeded, follow_mesh, own_addresses};
+pub(crate) use follower::TablesOrigin;
+pub(crate) use mesh::{WhenUnneeded, follow_mesh, own_addresses};
 pub(crate) use reporter::report;
 pub(crate) use sites::follow_sites;

@@ -10,10 +10,10 @@ mod receiver;
 mod requester;
 mod window;
 
-pub(crate) use self::inbound::Inbound;
+pub(crate) use self::inbound::InboundBody;
 pub(crate) use self::receiver::BodyWatch;
 pub(crate) use self::requester::{ClientRequest, RequestBody, Requester};
-pub(crate) use self::window::{Consumption, Window};
+pub(crate) use self::window::{ReceiveWindow, WindowConsumption};
 
 /// The most fields in a head of HTTP/1.1.
 pub(crate) const MAX_FIELDS: usize = 1024;

@@ -11,28 +11,28 @@ use hyper::{Response, StatusCode};
 use overlay_routes::Reason;
 
 use crate::clients::RequestPermit;
-use crate::observe::{Event, Record};
+use crate::observe::{ProxyEvent, RequestRecord};
 use crate::protocol::{BodyError, grpc};
-use crate::upstream::Download;
+use crate::upstream::DownloadBody;
 
 /// The largest chunk of a body from memory, so that a slow client is seen to read on.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The origin of a body.
-pub(crate) enum Source {
+pub(crate) enum BodySource {
     Memory(Bytes),
-    Backend(Box<Download>),
+    Backend(Box<DownloadBody>),
     /// Another source behind a filter.
     Filtered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send>>),
 }
 
-impl Default for Source {
+impl Default for BodySource {
     fn default() -> Self {
         Self::Memory(Bytes::new())
     }
 }
 
-impl Body for Source {
+impl Body for BodySource {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -66,7 +66,7 @@ impl Body for Source {
 }
 
 /// A response within the pipeline. A local one carries its [`Reason`] as an extension.
-pub(crate) type ProxyResponse = Response<Source>;
+pub(crate) type ProxyResponse = Response<BodySource>;
 
 /// A response that ends a request before it reaches its service: a refusal, a redirect, or the like.
 pub(crate) struct EarlyResponse(Box<ProxyResponse>);
@@ -96,7 +96,7 @@ pub(crate) fn local_response(reason: Reason) -> ProxyResponse {
     *response.status_mut() = status;
 
     if status != StatusCode::NO_CONTENT && !status.is_redirection() {
-        *response.body_mut() = Source::Memory(format!("{}: {}\n", reason.name(), reason.meaning()).into());
+        *response.body_mut() = BodySource::Memory(format!("{}: {}\n", reason.name(), reason.meaning()).into());
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     }
     with_reason(response, reason)
@@ -118,9 +118,9 @@ pub(crate) fn local_response_with(reason: Reason, name: header::HeaderName, valu
 
 /// Turns one of the proxy's own errors into a response that has only gRPC's trailers.
 pub(crate) fn convert_for_grpc(response: &mut ProxyResponse, reason: Reason) {
-    let status = grpc::Status::of(response.status(), reason);
+    let status = grpc::GrpcStatus::of(response.status(), reason);
     *response.status_mut() = StatusCode::OK;
-    *response.body_mut() = Source::default();
+    *response.body_mut() = BodySource::default();
 
     let headers = response.headers_mut();
     headers.remove(header::CONTENT_LENGTH);
@@ -136,24 +136,24 @@ pub(crate) fn append_cookies(response: &mut ProxyResponse, cookies: Vec<HeaderVa
 
 /// The body that a client gets. Its request is in flight until it has been sent.
 pub(crate) struct ResponseBody {
-    source: Source,
+    source: BodySource,
     /// `None` if a tunnel has taken the request over.
-    request: Option<InFlight>,
+    request: Option<InFlightRequest>,
 }
 
-struct InFlight {
-    record: Record,
+struct InFlightRequest {
+    record: RequestRecord,
     _permit: Arc<RequestPermit>,
 }
 
 impl ResponseBody {
     /// It is boxed, because a response is moved many times.
-    pub(crate) fn new(source: Source, record: Record, permit: Arc<RequestPermit>) -> Box<Self> {
-        Box::new(Self { source, request: Some(InFlight { record, _permit: permit }) })
+    pub(crate) fn new(source: BodySource, record: RequestRecord, permit: Arc<RequestPermit>) -> Box<Self> {
+        Box::new(Self { source, request: Some(InFlightRequest { record, _permit: permit }) })
     }
 
     pub(crate) fn tunnel() -> Box<Self> {
-        Box::new(Self { source: Source::default(), request: None })
+        Box::new(Self { source: BodySource::default(), request: None })
     }
 
     pub(crate) fn is_tunnel(&self) -> bool {
@@ -171,7 +171,7 @@ impl Body for ResponseBody {
         let frame = ready!(Pin::new(source).poll_frame(context));
         match &frame {
             Some(Ok(frame)) => request.record.sent_bytes += frame.data_ref().map_or(0, Bytes::len) as u64,
-            Some(Err(_)) => request.record.series().count(Event::ResponseCut),
+            Some(Err(_)) => request.record.series().count(ProxyEvent::ResponseCut),
             None => {}
         }
         Poll::Ready(frame)

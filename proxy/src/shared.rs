@@ -13,21 +13,21 @@ use overlay_routes::site::TlsVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::certificates::Store;
-use crate::clients::Clients;
+use crate::certificates::CertificateStore;
+use crate::clients::ClientLimiter;
 use crate::clock::now_ms;
-use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
-use crate::observe::Observers;
-use crate::status::Board;
-use crate::tables::Tables;
+use crate::filters::{PasswordChecker, SharedCache, TokenIssuers, injected_faults};
+use crate::observe::RequestObservers;
+use crate::status::SharedStatus;
+use crate::tables::ActiveTables;
 use crate::tables::admission;
-use crate::tickets::Tickets;
+use crate::tickets::TicketStore;
 use crate::tls::{RefusedClients, ServerSettings};
-use crate::upstream::Fetcher;
+use crate::upstream::HttpFetcher;
 
 /// The stages of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
+pub(crate) enum ProcessStage {
     /// It waits for its tables.
     Starting,
     Serving,
@@ -40,62 +40,62 @@ pub(crate) enum Stage {
 }
 
 #[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) tables: ArcSwap<Tables>,
+pub(crate) struct SharedState {
+    pub(crate) tables: ArcSwap<ActiveTables>,
     /// When tables were last applied.
     pub(crate) updated_ms: AtomicU64,
     /// Whether overlayd does not answer.
     pub(crate) is_daemon_away: AtomicBool,
-    pub(crate) certificates: Store,
+    pub(crate) certificates: CertificateStore,
     /// The TLS settings of the sites that ask for no client's certificate.
     pub(crate) tls: ServerSettings,
     /// The same for those that require TLS 1.3.
     pub(crate) tls13_only: ServerSettings,
     pub(crate) refused_clients: RefusedClients,
-    pub(crate) clients: Clients,
-    pub(crate) tickets: Tickets,
+    pub(crate) clients: ClientLimiter,
+    pub(crate) tickets: TicketStore,
     pub(crate) limiter: Mutex<RateLimiter>,
     /// Hashes the keys of the limiter, so that no client can aim at another's bucket.
     pub(crate) secret: RandomState,
-    pub(crate) passwords: Passwords,
-    pub(crate) issuers: Issuers,
+    pub(crate) passwords: PasswordChecker,
+    pub(crate) issuers: TokenIssuers,
     pub(crate) cache: SharedCache,
-    pub(crate) observers: Observers,
-    pub(crate) fetcher: Fetcher,
-    pub(crate) status: Board,
-    stage: watch::Sender<Stage>,
+    pub(crate) observers: RequestObservers,
+    pub(crate) fetcher: HttpFetcher,
+    pub(crate) status: SharedStatus,
+    stage: watch::Sender<ProcessStage>,
     /// The same, for requests, which take no lock.
     stage_number: AtomicU8,
     has_successor: AtomicBool,
 }
 
-impl Shared {
-    pub(crate) fn new(observers: Observers, fetcher: Fetcher) -> anyhow::Result<Self> {
+impl SharedState {
+    pub(crate) fn new(observers: RequestObservers, fetcher: HttpFetcher) -> anyhow::Result<Self> {
         Ok(Self {
             tables: ArcSwap::default(),
             updated_ms: AtomicU64::new(0),
             is_daemon_away: AtomicBool::new(false),
-            certificates: Store::default(),
+            certificates: CertificateStore::default(),
             tls: crate::tls::for_clients(None, TlsVersion::Tls12)?,
             tls13_only: crate::tls::for_clients(None, TlsVersion::Tls13)?,
             refused_clients: RefusedClients::default(),
-            clients: Clients::default(),
-            tickets: Tickets::default(),
+            clients: ClientLimiter::default(),
+            tickets: TicketStore::default(),
             limiter: Mutex::default(),
             secret: RandomState::new(),
-            passwords: Passwords::default(),
-            issuers: Issuers::default(),
+            passwords: PasswordChecker::default(),
+            issuers: TokenIssuers::default(),
             cache: SharedCache::default(),
             observers,
             fetcher,
-            status: Board::default(),
-            stage: watch::Sender::new(Stage::Starting),
-            stage_number: AtomicU8::new(Stage::Starting as u8),
+            status: SharedStatus::default(),
+            stage: watch::Sender::new(ProcessStage::Starting),
+            stage_number: AtomicU8::new(ProcessStage::Starting as u8),
             has_successor: AtomicBool::new(false),
         })
     }
 
-    pub(crate) fn activate(&self, tables: Arc<Tables>) {
+    pub(crate) fn activate(&self, tables: Arc<ActiveTables>) {
         self.cache.resize(usize::try_from(tables.settings.cache_size.0).unwrap_or(usize::MAX));
 
         let listeners = &tables.listeners;
@@ -123,13 +123,13 @@ impl Shared {
     }
 
     /// Moves on to a stage, unless the process is past it.
-    pub(crate) fn enter(&self, stage: Stage) {
-        self.has_successor.fetch_or(stage == Stage::Replaced, Relaxed);
+    pub(crate) fn enter(&self, stage: ProcessStage) {
+        self.has_successor.fetch_or(stage == ProcessStage::Replaced, Relaxed);
         self.stage_number.fetch_max(stage as u8, Relaxed);
         self.stage.send_modify(|now| *now = stage.max(*now));
     }
 
-    pub(crate) fn has_reached(&self, stage: Stage) -> bool {
+    pub(crate) fn has_reached(&self, stage: ProcessStage) -> bool {
         self.stage_number.load(Relaxed) >= stage as u8
     }
 
@@ -139,7 +139,7 @@ impl Shared {
     }
 
     /// Waits until the process is in a stage, or past it.
-    pub(crate) async fn reach(&self, stage: Stage) {
+    pub(crate) async fn reach(&self, stage: ProcessStage) {
         let _ = self.stage.subscribe().wait_for(|now| *now >= stage).await;
     }
 }

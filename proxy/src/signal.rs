@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
-pub(crate) struct Signal {
+pub(crate) struct OnceSignal {
     is_raised: AtomicBool,
     waiters: Notify,
 }
 
-impl Signal {
+impl OnceSignal {
     pub(crate) fn raise(&self) {
         self.is_raised.store(true, SeqCst);
         self.waiters.notify_waiters();

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 pub(crate) const MAX_SHOWN: usize = 10;
 
 #[derive(Debug, Default)]
-pub(crate) struct Board {
-    contents: Mutex<Contents>,
+pub(crate) struct SharedStatus {
+    contents: Mutex<StatusContents>,
     /// The thread that reports.
     pub(crate) reporter: OnceLock<Thread>,
 }
 
 #[derive(Debug, Default)]
-struct Contents {
+struct StatusContents {
     state: ProxyState,
     problems: BTreeMap<&'static str, Vec<Problem>>,
     has_changed: bool,
@@ -41,7 +41,7 @@ pub(crate) fn problem(
     }
 }
 
-impl Board {
+impl SharedStatus {
     pub(crate) fn change_state(&self, change: impl FnOnce(&mut ProxyState)) {
         let mut contents = self.contents.lock();
         let before = contents.state.clone();
@@ -67,7 +67,7 @@ impl Board {
         }
     }
 
-    fn mark(&self, contents: &mut Contents) {
+    fn mark(&self, contents: &mut StatusContents) {
         contents.has_changed = true;
         self.wake();
     }

@@ -17,18 +17,18 @@ use crate::status::problem;
 const VERSION: u32 = 1;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Storage {
+pub(crate) struct StateDirectory {
     directory: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Versioned<T> {
+struct VersionedFile<T> {
     version: u32,
     contents: T,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum LoadError {
+enum StateLoadError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The parser's message is left out, because it could quote a key.
@@ -38,7 +38,7 @@ enum LoadError {
     UnknownVersion(u32),
 }
 
-impl Storage {
+impl StateDirectory {
     pub(crate) fn new(directory: PathBuf) -> Self {
         Self { directory }
     }
@@ -57,7 +57,7 @@ impl Storage {
 
         match read(&path) {
             Ok(contents) => Some(contents),
-            Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(StateLoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 tracing::warn!(file = %path.display(), why = error.to_string(), "a state file is set aside");
                 let _ = fs::rename(&path, path.with_extension("unread"));
@@ -75,7 +75,7 @@ impl Storage {
 
     pub(crate) fn save(&self, name: &str, contents: &impl Serialize) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let bytes = Zeroizing::new(serde_json::to_vec(&Versioned { version: VERSION, contents })?);
+        let bytes = Zeroizing::new(serde_json::to_vec(&VersionedFile { version: VERSION, contents })?);
 
         // Two processes overlap during an upgrade.
         let temporary = format!("new-{}", std::process::id());
@@ -96,13 +96,13 @@ impl Storage {
     }
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> Result<T, LoadError> {
+fn read<T: DeserializeOwned>(path: &Path) -> Result<T, StateLoadError> {
     let bytes = Zeroizing::new(fs::read(path)?);
-    let file: Versioned<T> = serde_json::from_slice(&bytes).map_err(|_| LoadError::Damaged)?;
+    let file: VersionedFile<T> = serde_json::from_slice(&bytes).map_err(|_| StateLoadError::Damaged)?;
 
     match file.version {
         VERSION => Ok(file.contents),
-        other => Err(LoadError::UnknownVersion(other)),
+        other => Err(StateLoadError::UnknownVersion(other)),
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn damaged_and_newer_files_are_set_aside() {
         let directory = tempfile::tempdir().unwrap();
-        let storage = Storage::new(directory.path().to_owned());
+        let storage = StateDirectory::new(directory.path().to_owned());
         fs::write(storage.path("good"), r#"{"version":1,"contents":7}"#).unwrap();
         fs::write(storage.path("newer"), r#"{"version":2,"contents":8}"#).unwrap();
         fs::write(storage.path("damaged"), "{").unwrap();

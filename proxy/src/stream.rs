@@ -14,13 +14,13 @@ use crate::socket::Socket;
 const JOINED_BYTES: usize = 4096;
 
 #[derive(Debug)]
-pub(crate) enum Stream {
+pub(crate) enum MaybeTlsStream {
     /// A connection, and the bytes that were read from it to tell its protocol.
     Plain(Socket, Bytes),
     Tls(Box<TlsStream<Socket>>),
 }
 
-impl Stream {
+impl MaybeTlsStream {
     /// See [`Socket::reset`].
     pub(crate) fn reset(self) {
         match self {
@@ -36,11 +36,11 @@ impl Stream {
 macro_rules! either {
     ($stream:expr, $inner:ident => $call:expr) => {
         match $stream.get_mut() {
-            Stream::Plain($inner, _) => {
+            MaybeTlsStream::Plain($inner, _) => {
                 let $inner = Pin::new($inner);
                 $call
             }
-            Stream::Tls($inner) => {
+            MaybeTlsStream::Tls($inner) => {
                 let $inner = Pin::new(&mut **$inner);
                 $call
             }
@@ -48,7 +48,7 @@ macro_rules! either {
     };
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -67,7 +67,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         either!(self, inner => inner.poll_write(context, bytes))
     }

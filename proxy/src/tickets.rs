@@ -14,8 +14,8 @@ use overlay_wire::mesh::Side;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::observe::{Observers, Series};
-use crate::upstream::{ClientPool, LocalPools, Pool};
+use crate::observe::{MetricSeries, RequestObservers};
+use crate::upstream::{ClientPool, InstancePool, LocalPools};
 
 /// How long a ticket without connections is kept, for a client that opens one for each request. It is far less
 /// than the time after which the daemon could give the address another meaning.
@@ -31,8 +31,8 @@ pub(crate) struct TicketLookup {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Tickets {
-    table: Mutex<Table>,
+pub(crate) struct TicketStore {
+    table: Mutex<TicketMap>,
     pub(crate) local_pools: LocalPools,
     /// Counts the changes of the filter that the daemon has announced.
     filter_generation: AtomicU64,
@@ -41,14 +41,14 @@ pub(crate) struct Tickets {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct TicketMap {
     by_address: HashMap<IpAddr, Arc<Ticket>>,
     new_since_sweep: usize,
 }
 
 /// The daemon's answer about a ticket.
 #[derive(Debug)]
-struct Resolution {
+struct TicketResolution {
     info: TicketInfo,
     /// The filter's generation from before the daemon was asked.
     filter_generation: u64,
@@ -58,27 +58,27 @@ struct Resolution {
 pub(crate) struct Ticket {
     address: IpAddr,
     pub(crate) side: Side,
-    resolution: ArcSwapOption<Resolution>,
+    resolution: ArcSwapOption<TicketResolution>,
     /// Held during a lookup, so that a burst of requests causes only one.
     lookup_lock: tokio::sync::Mutex<()>,
     used_ms: AtomicU64,
     pub(crate) client_pool: ClientPool,
     /// On the server's side, the instance.
-    pool: OnceLock<Arc<Pool>>,
+    pool: OnceLock<Arc<InstancePool>>,
     /// Its counters, by service.
-    series: Mutex<Vec<(Box<str>, Arc<Series>)>>,
+    series: Mutex<Vec<(Box<str>, Arc<MetricSeries>)>>,
 }
 
 /// A ticket with its meaning at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct ResolvedTicket {
     pub(crate) ticket: Arc<Ticket>,
-    resolution: Arc<Resolution>,
+    resolution: Arc<TicketResolution>,
     /// Whether the meaning is outdated, so that the connection has to end.
     pub(crate) is_last: bool,
 }
 
-impl Tickets {
+impl TicketStore {
     /// The ticket at an address; `None` for any other address.
     pub(crate) fn get(&self, address: IpAddr, now_ms: u64) -> Option<Arc<Ticket>> {
         let side = Side::of(address)?;
@@ -136,7 +136,7 @@ impl Tickets {
             ticket.pool.get_or_init(|| self.local_pools.for_ticket(&info.called_name, info.called));
         }
 
-        let resolution = Arc::new(Resolution { info, filter_generation });
+        let resolution = Arc::new(TicketResolution { info, filter_generation });
         ticket.resolution.store(Some(Arc::clone(&resolution)));
         Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
     }
@@ -181,7 +181,7 @@ impl ResolvedTicket {
     }
 
     /// On the server's side, a pool with the instance that was called.
-    pub(crate) fn own_pool(&self) -> Option<&Arc<Pool>> {
+    pub(crate) fn own_pool(&self) -> Option<&Arc<InstancePool>> {
         self.ticket.pool.get()
     }
 
@@ -191,7 +191,7 @@ impl ResolvedTicket {
     }
 
     /// The counters of this client's requests to that service.
-    pub(crate) fn series(&self, routed_to: &str, observers: &Observers) -> Arc<Series> {
+    pub(crate) fn series(&self, routed_to: &str, observers: &RequestObservers) -> Arc<MetricSeries> {
         let service = self.service(routed_to);
         let mut all = self.ticket.series.lock();
         if let Some((_, series)) = all.iter().find(|(name, _)| **name == *service) {
@@ -211,7 +211,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Answers one lookup with each of these clients. Further lookups fail.
-    pub(crate) fn answer_lookups(tickets: &Tickets, clients: &'static [&str]) {
+    pub(crate) fn answer_lookups(tickets: &TicketStore, clients: &'static [&str]) {
         let (sender, mut lookups) = mpsc::unbounded_channel();
         tickets.lookups.set(sender).unwrap();
 
@@ -232,13 +232,13 @@ pub(crate) mod tests {
         });
     }
 
-    fn ticket(tickets: &Tickets, side: Side, number: u64) -> Arc<Ticket> {
+    fn ticket(tickets: &TicketStore, side: Side, number: u64) -> Arc<Ticket> {
         tickets.get(side.ticket(Ipv4Addr::UNSPECIFIED.into(), number), 0).unwrap()
     }
 
     #[test]
     fn unused_ticket_is_forgotten_after_three_seconds() {
-        let tickets = Tickets::default();
+        let tickets = TicketStore::default();
         let used = ticket(&tickets, Side::Client, 1);
         let unused = Arc::downgrade(&ticket(&tickets, Side::Client, 2));
 
@@ -252,7 +252,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn ticket_of_a_client_is_looked_up_once() {
-        let tickets = Tickets::default();
+        let tickets = TicketStore::default();
         answer_lookups(&tickets, &["10.0.0.1"]);
         let ticket = ticket(&tickets, Side::Client, 1);
 
@@ -265,7 +265,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn ticket_that_changes_its_client_ends_the_connection() {
-        let tickets = Tickets::default();
+        let tickets = TicketStore::default();
         answer_lookups(&tickets, &["10.0.0.1", "10.0.0.2"]);
         let ticket = ticket(&tickets, Side::Server, 1);
         assert!(!tickets.ask(&ticket).await.unwrap().is_last);

@@ -30,10 +30,10 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::certificate::X509Certificate;
 
-use self::certificate::Certificate;
-pub(crate) use self::failure::{Failure, Peer};
-pub(crate) use self::host_clients::{ClientChain, HostClients, Judgement};
-pub(crate) use self::key_exchange::{Group, PROVIDER};
+use self::certificate::TlsCertificate;
+pub(crate) use self::failure::{TlsFailure, TlsPeer};
+pub(crate) use self::host_clients::{CertificateVerdict, ClientChain, HostClients};
+pub(crate) use self::key_exchange::{KeyExchangeGroup, PROVIDER};
 pub(crate) use self::private_key::KeyError;
 pub(crate) use self::refused::RefusedClients;
 use self::verifiers::{AnyServer, TrustStore, TrustedServer};
@@ -96,13 +96,13 @@ pub(crate) fn for_any_client(client_ca: &CertificateList) -> Result<ServerSettin
 
 /// The settings towards clients, once for each group.
 #[derive(Debug)]
-pub(crate) struct ServerSettings(Box<[ServerConfig; Group::ALL.len()]>);
+pub(crate) struct ServerSettings(Box<[ServerConfig; KeyExchangeGroup::ALL.len()]>);
 
 impl ServerSettings {
     fn new(verifier: Arc<dyn ClientCertVerifier>, lowest: TlsVersion) -> Self {
         let versions = if lowest == TlsVersion::Tls13 { &[&TLS13][..] } else { DEFAULT_VERSIONS };
 
-        Self(Box::new(Group::ALL.map(|group| {
+        Self(Box::new(KeyExchangeGroup::ALL.map(|group| {
             let builder = ServerConfig::builder_with_provider(Arc::clone(group.provider()));
             let builder = builder.with_protocol_versions(versions).expect("the provider has suites for both versions");
             let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
@@ -115,7 +115,7 @@ impl ServerSettings {
     }
 
     /// Those for one connection with this certificate.
-    pub(crate) fn showing(&self, key: Arc<CertifiedKey>, group: Group) -> ServerConfig {
+    pub(crate) fn showing(&self, key: Arc<CertifiedKey>, group: KeyExchangeGroup) -> ServerConfig {
         let mut config = self.0[group as usize].clone();
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
         config
@@ -147,7 +147,7 @@ pub(crate) fn for_backend(settings: &ServiceTls, protocol: &[u8]) -> Result<Arc<
 
     let mut config = client_config(verifier, protocol);
     if let Some(own) = &settings.client {
-        let certificate = Certificate::of_pem(&own.chain, &own.key).with_context(|| own.origin.clone())?;
+        let certificate = TlsCertificate::of_pem(&own.chain, &own.key).with_context(|| own.origin.clone())?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate.key));
     }
     Ok(Arc::new(config))

@@ -24,12 +24,12 @@ use self::account::LazyAccount;
 use self::transport::NEXT_POLL_MS;
 use super::challenges::ChallengeResponse;
 use super::error::{ErrorKind, OrderError};
-use super::journal::{Journal, SavedOrder, Stage};
-use super::remote::Remote;
+use super::journal::{OrderJournal, OrderStage, SavedOrder};
+use super::remote::RemoteAccess;
 use super::renewal::{self, RenewalInfo};
 use crate::clock::unix_ms;
-use crate::storage::Storage;
-use crate::tls::certificate::{Bundle, Certificate, pem};
+use crate::storage::StateDirectory;
+use crate::tls::certificate::{PemBundle, TlsCertificate, pem};
 
 /// The first and the longest pause between two polls of an order.
 const POLL_INTERVALS: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(10);
@@ -57,16 +57,16 @@ pub(super) struct AcmeClient<R> {
     pub(super) settings: Arc<AcmeSettings>,
     pub(super) directory: String,
     account: LazyAccount<R>,
-    journal: &'static Mutex<Journal>,
+    journal: &'static Mutex<OrderJournal>,
 }
 
-impl<R: Remote> AcmeClient<R> {
+impl<R: RemoteAccess> AcmeClient<R> {
     /// Creates a client, without contacting the authority yet.
     pub(super) fn new(
         settings: AcmeSettings,
         remote: Arc<R>,
-        storage: Storage,
-        journal: &'static Mutex<Journal>,
+        storage: StateDirectory,
+        journal: &'static Mutex<OrderJournal>,
     ) -> Self {
         let settings = Arc::new(settings);
         let account = LazyAccount::new(remote, Arc::clone(&settings), storage);
@@ -77,9 +77,9 @@ impl<R: Remote> AcmeClient<R> {
     pub(super) async fn order(
         &self,
         name: &str,
-        current: Option<&Certificate>,
+        current: Option<&TlsCertificate>,
         hooks: &impl OrderHooks,
-    ) -> Result<Bundle, OrderError> {
+    ) -> Result<PemBundle, OrderError> {
         let account = self.account.get().await?;
 
         let attempt = async {
@@ -111,7 +111,7 @@ impl<R: Remote> AcmeClient<R> {
     }
 
     /// Asks when a certificate should be renewed.
-    pub(super) async fn renewal_info(&self, certificate: &Certificate) -> Result<RenewalInfo, OrderError> {
+    pub(super) async fn renewal_info(&self, certificate: &TlsCertificate) -> Result<RenewalInfo, OrderError> {
         let Some(identifier) = &certificate.identifier else {
             return Err(OrderError::new(ErrorKind::BadCertificate, "it names no issuer"));
         };
@@ -126,7 +126,7 @@ impl<R: Remote> AcmeClient<R> {
         &self,
         account: &Account,
         name: &str,
-        current: Option<&Certificate>,
+        current: Option<&TlsCertificate>,
     ) -> Result<Option<(Order, SavedOrder)>, OrderError> {
         let Some(saved) = self.journal.lock().unfinished(name, &self.directory, current) else { return Ok(None) };
         if saved.account != account.id() {
@@ -135,12 +135,12 @@ impl<R: Remote> AcmeClient<R> {
         }
 
         let is_just_finalized =
-            matches!(saved.stage, Stage::Finalizing { since_ms } if unix_ms() < since_ms + MISSING_GRACE_MS);
+            matches!(saved.stage, OrderStage::Finalizing { since_ms } if unix_ms() < since_ms + MISSING_GRACE_MS);
         match account.order(saved.url.clone()).await.map_err(OrderError::from) {
             Ok(mut order) => {
                 let status = order.state().status;
                 let is_stuck = status == OrderStatus::Processing
-                    && matches!(saved.stage, Stage::Finalizing { since_ms } if unix_ms() > since_ms + MAX_PROCESSING_MS);
+                    && matches!(saved.stage, OrderStage::Finalizing { since_ms } if unix_ms() > since_ms + MAX_PROCESSING_MS);
                 if status != OrderStatus::Invalid && !is_stuck {
                     return Ok(Some((order, saved)));
                 }
@@ -157,7 +157,7 @@ impl<R: Remote> AcmeClient<R> {
         &self,
         account: &Account,
         name: &str,
-        current: Option<&Certificate>,
+        current: Option<&TlsCertificate>,
     ) -> Result<(Order, SavedOrder), OrderError> {
         tracing::info!(name, "a certificate is ordered");
         let key =
@@ -172,7 +172,7 @@ impl<R: Remote> AcmeClient<R> {
             key: pem("PRIVATE KEY", key.serialized_der()).into(),
             replaces: current.map(|certificate| certificate.fingerprint.clone()),
             placed_ms: unix_ms(),
-            stage: Stage::Placed,
+            stage: OrderStage::Placed,
         };
         self.journal.lock().insert(saved.clone());
         Ok((order, saved))
@@ -182,7 +182,7 @@ impl<R: Remote> AcmeClient<R> {
         &self,
         account: &Account,
         name: &str,
-        replaces: Option<&Certificate>,
+        replaces: Option<&TlsCertificate>,
     ) -> Result<Order, OrderError> {
         let identifiers = [Identifier::Dns(name.to_owned())];
         let request = || match &self.settings.profile {
@@ -211,9 +211,9 @@ impl<R: Remote> AcmeClient<R> {
         &self,
         mut order: Order,
         mut saved: SavedOrder,
-        current: Option<&Certificate>,
+        current: Option<&TlsCertificate>,
         hooks: &impl OrderHooks,
-    ) -> Result<Bundle, OrderError> {
+    ) -> Result<PemBundle, OrderError> {
         if order.state().status == OrderStatus::Pending {
             // A `Retry-After` is only about its own object.
             let hint = NEXT_POLL_MS.with(Cell::take);
@@ -223,11 +223,11 @@ impl<R: Remote> AcmeClient<R> {
         }
 
         if order.state().status == OrderStatus::Ready {
-            if saved.stage == Stage::Placed {
+            if saved.stage == OrderStage::Placed {
                 // A host that cannot save must not make the others wait.
                 self.save(&saved, current)?;
                 hooks.before_finalize().await?;
-                saved.stage = Stage::Finalizing { since_ms: unix_ms() };
+                saved.stage = OrderStage::Finalizing { since_ms: unix_ms() };
                 self.save(&saved, current)?;
             }
 
@@ -246,7 +246,7 @@ impl<R: Remote> AcmeClient<R> {
         accept(saved, chain)
     }
 
-    fn save(&self, order: &SavedOrder, current: Option<&Certificate>) -> Result<(), OrderError> {
+    fn save(&self, order: &SavedOrder, current: Option<&TlsCertificate>) -> Result<(), OrderError> {
         let mut journal = self.journal.lock();
 
         // A certificate that a crash could lose is better than an expired one.
@@ -361,14 +361,14 @@ fn signing_request(order: &SavedOrder) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Checks a downloaded certificate. After a refusal the order stays open, so that no further one is issued.
-fn accept(order: SavedOrder, chain: String) -> Result<Bundle, OrderError> {
+fn accept(order: SavedOrder, chain: String) -> Result<PemBundle, OrderError> {
     let refused = |why: &str| {
         OrderError::new(ErrorKind::BadCertificate, format!("the authority's certificate is refused: {why}"))
     };
 
     let SavedOrder { name, key, directory: origin, account, placed_ms, .. } = order;
-    let bundle = Bundle { name, chain, key, origin, account, ..Bundle::default() };
-    let certificate = Certificate::new(bundle).map_err(|error| refused(&format!("{error:#}")))?;
+    let bundle = PemBundle { name, chain, key, origin, account, ..PemBundle::default() };
+    let certificate = TlsCertificate::new(bundle).map_err(|error| refused(&format!("{error:#}")))?;
 
     if !certificate.names.contains(&certificate.bundle.name) {
         return Err(refused("it has another name"));

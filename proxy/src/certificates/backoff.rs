@@ -6,7 +6,7 @@ use overlay_routes::names::covers;
 use serde::{Deserialize, Serialize};
 
 use super::error::{ErrorKind, OrderError};
-use crate::storage::Storage;
+use crate::storage::StateDirectory;
 
 const FILE: &str = "failures";
 /// The delays after consecutive failures. Let's Encrypt allows five failures an hour.
@@ -28,7 +28,7 @@ pub(super) struct DefinitionsHash(pub(super) u64);
 /// The inputs of an order that the administrator can change.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Circumstances {
+pub(super) struct OrderInputs {
     pub(super) definitions: DefinitionsHash,
     /// Empty for the inner authority, and in the files of 0.3.0.
     pub(super) directory: String,
@@ -41,7 +41,7 @@ pub(super) struct Circumstances {
 /// after a single name has succeeded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Fallback {
+pub(super) enum WildcardFallback {
     #[default]
     Off,
     /// One name at a time is tried.
@@ -53,33 +53,33 @@ pub(super) enum Fallback {
 
 /// The last failure for a name. Times are Unix times.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Failure {
+pub(super) struct OrderFailure {
     /// The number of consecutive failures.
     pub(super) count: u32,
     pub(super) until_ms: u64,
     pub(super) why: String,
     at_ms: u64,
     #[serde(flatten)]
-    circumstances: Circumstances,
+    circumstances: OrderInputs,
     #[serde(default)]
     pub(super) kind: ErrorKind,
     pub(super) advice: Option<String>,
     #[serde(default)]
-    fallback: Fallback,
+    fallback: WildcardFallback,
 }
 
-pub(super) struct Backoff {
-    storage: Storage,
-    failures: BTreeMap<String, Failure>,
+pub(super) struct OrderBackoff {
+    storage: StateDirectory,
+    failures: BTreeMap<String, OrderFailure>,
 }
 
-impl Backoff {
-    pub(super) fn load(storage: Storage) -> Self {
+impl OrderBackoff {
+    pub(super) fn load(storage: StateDirectory) -> Self {
         let failures = storage.load(FILE).unwrap_or_default();
         Self { storage, failures }
     }
 
-    pub(super) fn failure(&self, name: &str) -> Option<&Failure> {
+    pub(super) fn failure(&self, name: &str) -> Option<&OrderFailure> {
         self.failures.get(name)
     }
 
@@ -87,18 +87,18 @@ impl Backoff {
         self.failure(name).is_none_or(|failure| now_ms >= failure.until_ms)
     }
 
-    pub(super) fn record(&mut self, name: String, circumstances: Circumstances, error: OrderError, now_ms: u64) {
+    pub(super) fn record(&mut self, name: String, circumstances: OrderInputs, error: OrderError, now_ms: u64) {
         let earlier_failures = self.failure(&name).map_or(0, |failure| failure.count);
         let step = (earlier_failures as usize).min(DELAYS_S.len() - 1);
 
         let fallback = match self.fallback(&name) {
             unchanged if !name.starts_with('*') || !error.kind.depends_on_name() => unchanged,
-            Fallback::Off if earlier_failures + 1 >= FALLBACK_AFTER_FAILURES => Fallback::Probing,
-            Fallback::Rechecking => Fallback::On,
+            WildcardFallback::Off if earlier_failures + 1 >= FALLBACK_AFTER_FAILURES => WildcardFallback::Probing,
+            WildcardFallback::Rechecking => WildcardFallback::On,
             unchanged => unchanged,
         };
 
-        let failure = Failure {
+        let failure = OrderFailure {
             count: earlier_failures + 1,
             until_ms: now_ms + 1000 * DELAYS_S[step],
             why: error.why,
@@ -112,8 +112,8 @@ impl Backoff {
         self.save();
     }
 
-    pub(super) fn fallback(&self, wildcard: &str) -> Fallback {
-        self.failure(wildcard).map_or(Fallback::Off, |failure| failure.fallback)
+    pub(super) fn fallback(&self, wildcard: &str) -> WildcardFallback {
+        self.failure(wildcard).map_or(WildcardFallback::Off, |failure| failure.fallback)
     }
 
     /// Whether another name below a failing wildcard may be tried before the wildcard's next order.
@@ -126,9 +126,9 @@ impl Backoff {
     /// Notes that a name below a failing wildcard has got a certificate.
     pub(super) fn recheck(&mut self, wildcard: &str) {
         if let Some(failure) = self.failures.get_mut(wildcard)
-            && failure.fallback == Fallback::Probing
+            && failure.fallback == WildcardFallback::Probing
         {
-            failure.fallback = Fallback::Rechecking;
+            failure.fallback = WildcardFallback::Rechecking;
             failure.until_ms = 0;
             self.save();
         }
@@ -141,7 +141,7 @@ impl Backoff {
     }
 
     /// Shortens the delays of names whose inputs have changed, and forgets names that are no longer required.
-    pub(super) fn update(&mut self, required: impl Fn(&str) -> Option<Circumstances>, now_ms: u64) {
+    pub(super) fn update(&mut self, required: impl Fn(&str) -> Option<OrderInputs>, now_ms: u64) {
         self.failures.retain(|name, failure| {
             // Removing a site and adding it again must not end its delay.
             let Some(present) = required(name) else { return now_ms < failure.until_ms };

@@ -32,18 +32,18 @@ impl ChallengeResponse {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Challenges {
+pub(crate) struct PendingChallenges {
     /// The newest comes last.
-    pending: Mutex<VecDeque<Entry>>,
+    pending: Mutex<VecDeque<PendingChallenge>>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct PendingChallenge {
     response: ChallengeResponse,
     expires_ms: u64,
 }
 
-impl Challenges {
+impl PendingChallenges {
     pub(super) fn insert(&self, response: ChallengeResponse) {
         let now_ms = now_ms();
         let mut pending = self.pending.lock();
@@ -52,7 +52,7 @@ impl Challenges {
         if pending.len() >= MAX_PENDING {
             pending.pop_front();
         }
-        pending.push_back(Entry { response, expires_ms: now_ms + LIFETIME_MS });
+        pending.push_back(PendingChallenge { response, expires_ms: now_ms + LIFETIME_MS });
     }
 
     /// The response body for HTTP-01.

@@ -18,9 +18,11 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 
-pub(super) use self::fault::Fault;
-pub(super) use self::providers::{Api, Cloudflare, CloudflareLogin, Provider, Rfc2136, Webhook, WebhookMode};
-use self::variables::Variables;
+pub(super) use self::fault::CredentialsFault;
+pub(super) use self::providers::{
+    Cloudflare, CloudflareLogin, DnsProvider, ProviderApi, Rfc2136, Webhook, WebhookMode,
+};
+use self::variables::EnvVariables;
 use crate::status::problem;
 
 /// The file's name in the directory of certificates.
@@ -29,31 +31,31 @@ pub(super) const FILE_NAME: &str = "acme.env";
 const MIN_HIDDEN_BYTES: usize = 8;
 
 /// One reading of the file.
-pub(super) struct Credentials {
+pub(super) struct AcmeCredentials {
     path: PathBuf,
-    variables: Result<Variables, Fault>,
+    variables: Result<EnvVariables, CredentialsFault>,
 }
 
-impl Credentials {
+impl AcmeCredentials {
     pub(super) fn read(directory: &Path) -> Self {
         let path = directory.join(FILE_NAME);
-        Self { variables: Variables::read(&path), path }
+        Self { variables: EnvVariables::read(&path), path }
     }
 
     /// A hash of the values; 0 without a usable file.
     pub(super) fn revision(&self) -> u64 {
-        self.variables.as_ref().map_or(0, Variables::hash)
+        self.variables.as_ref().map_or(0, EnvVariables::hash)
     }
 
-    pub(super) fn provider(&self) -> Result<Provider, Fault> {
-        Provider::new(self.variables.as_ref().map_err(Fault::clone)?)
+    pub(super) fn provider(&self) -> Result<DnsProvider, CredentialsFault> {
+        DnsProvider::new(self.variables.as_ref().map_err(CredentialsFault::clone)?)
     }
 
     /// The key that binds a new account at this authority to an external one (RFC 8555, section 7.3.4).
-    pub(super) fn external_account(&self, directory: &Uri) -> Result<Option<ExternalAccountKey>, Fault> {
+    pub(super) fn external_account(&self, directory: &Uri) -> Result<Option<ExternalAccountKey>, CredentialsFault> {
         let variables = match &self.variables {
             Ok(variables) => variables,
-            Err(Fault::Missing) => return Ok(None),
+            Err(CredentialsFault::Missing) => return Ok(None),
             Err(fault) => return Err(fault.clone()),
         };
 
@@ -69,7 +71,7 @@ impl Credentials {
     /// Takes the secrets out of a text that a server has sent.
     pub(super) fn redact(&self, text: &str) -> String {
         let mut is_hidden = vec![false; text.len()];
-        for secret in self.variables.iter().flat_map(Variables::secrets) {
+        for secret in self.variables.iter().flat_map(EnvVariables::secrets) {
             let length = secret.len().min(MIN_HIDDEN_BYTES);
             for (start, part) in text.as_bytes().windows(length).enumerate() {
                 if secret.as_bytes().windows(length).any(|known| known.eq_ignore_ascii_case(part)) {
@@ -107,7 +109,7 @@ impl Credentials {
             }
         }
 
-        for file in self.variables.iter().flat_map(Variables::public_files) {
+        for file in self.variables.iter().flat_map(EnvVariables::public_files) {
             add(
                 "every user of this host can read the credentials for ACME",
                 format!("{} and its directories are open to all", file.display()),

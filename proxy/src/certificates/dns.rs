@@ -31,16 +31,16 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::error::DnsError;
 use self::http::HttpClient;
-use self::journal::Journal;
+use self::journal::RecordJournal;
 pub(super) use self::journal::TxtRecord;
-use self::record::{Change, Record};
-use self::zone::{Location, Locator};
-use super::credentials::{Api, Credentials, Provider};
-use super::remote::Published;
-use crate::status::Board;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::upstream::{Fetcher, Trust};
+use self::record::{ChallengeRecord, RecordChange};
+use self::zone::{RecordLocation, ZoneLocator};
+use super::credentials::{AcmeCredentials, DnsProvider, ProviderApi};
+use super::remote::PublishedRecord;
+use crate::status::SharedStatus;
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::upstream::{FetchTrust, HttpFetcher};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The wait before an earlier process's records are removed. In that time a resumed order can take its record over.
@@ -52,29 +52,29 @@ const ANYCAST_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct DnsSolver {
     directory: PathBuf,
-    credentials: ArcSwap<Credentials>,
-    journal: Journal,
-    cloudflare: Mutex<cloudflare::Memory>,
-    fetcher: &'static Fetcher,
+    credentials: ArcSwap<AcmeCredentials>,
+    journal: RecordJournal,
+    cloudflare: Mutex<cloudflare::CloudflareCache>,
+    fetcher: &'static HttpFetcher,
     /// Keeps other members from posing as a webhook that is a service without TLS.
-    trust: ArcSwap<Trust>,
+    trust: ArcSwap<FetchTrust>,
 }
 
 impl DnsSolver {
     /// Reads the credentials in the directory of certificate files.
-    pub(super) fn open(directory: &Path, storage: &Storage, fetcher: &'static Fetcher) -> Self {
+    pub(super) fn open(directory: &Path, storage: &StateDirectory, fetcher: &'static HttpFetcher) -> Self {
         Self {
             directory: directory.to_owned(),
-            credentials: ArcSwap::from_pointee(Credentials::read(directory)),
-            journal: Journal::new(storage.subdirectory("dns-records")),
+            credentials: ArcSwap::from_pointee(AcmeCredentials::read(directory)),
+            journal: RecordJournal::new(storage.subdirectory("dns-records")),
             cloudflare: Mutex::default(),
             fetcher,
-            trust: ArcSwap::from_pointee(Trust::new(None, Some(&[]))),
+            trust: ArcSwap::from_pointee(FetchTrust::new(None, Some(&[]))),
         }
     }
 
     /// Follows the file of credentials, reports problems and removes used records, until it is dropped.
-    pub(super) async fn run(&self, tables: &ArcSwap<Tables>, status: &Board) {
+    pub(super) async fn run(&self, tables: &ArcSwap<ActiveTables>, status: &SharedStatus) {
         let follow = async {
             loop {
                 self.refresh(&tables.load(), status);
@@ -111,9 +111,9 @@ impl DnsSolver {
         settings: &AcmeSettings,
         domain: &str,
         key_authorization: &str,
-    ) -> Result<Published<TxtRecord>, DnsError> {
+    ) -> Result<PublishedRecord<TxtRecord>, DnsError> {
         let provider = self.credentials.load().provider()?;
-        let mut record = Record::new(domain, key_authorization);
+        let mut record = ChallengeRecord::new(domain, key_authorization);
         let (guard, location) = self.place(&mut record, settings, &provider).await?;
 
         if let Some(delay) = settings.dns_delay {
@@ -121,21 +121,21 @@ impl DnsSolver {
         } else {
             let timeout = settings.dns_timeout.map(Span::duration).or(provider.propagation_timeout);
             propagation::wait(&location, &record.value(), timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
-            if matches!(provider.api, Api::Cloudflare(_)) {
+            if matches!(provider.api, ProviderApi::Cloudflare(_)) {
                 sleep(ANYCAST_DELAY).await;
             }
         }
-        Ok(Published { _guard: guard, name: record.name, ttl_s: provider.ttl_s })
+        Ok(PublishedRecord { _guard: guard, name: record.name, ttl_s: provider.ttl_s })
     }
 
     /// Creates a record at the end of its name's chain of CNAMEs.
     async fn place(
         &self,
-        record: &mut Record,
+        record: &mut ChallengeRecord,
         settings: &AcmeSettings,
-        provider: &Provider,
-    ) -> Result<(TxtRecord, Location), DnsError> {
-        let mut locator = Locator::new(settings);
+        provider: &DnsProvider,
+    ) -> Result<(TxtRecord, RecordLocation), DnsError> {
+        let mut locator = ZoneLocator::new(settings);
         let own = locator.locate(message::parse_name(&record.name)?).await?;
 
         if own.cname.is_none() || !provider.follows_cnames {
@@ -155,12 +155,16 @@ impl DnsSolver {
         at_target.await.map_err(|error| first_error.unwrap_or(error))
     }
 
-    async fn create(&self, record: &mut Record, location: Location) -> Result<(TxtRecord, Location), DnsError> {
+    async fn create(
+        &self,
+        record: &mut ChallengeRecord,
+        location: RecordLocation,
+    ) -> Result<(TxtRecord, RecordLocation), DnsError> {
         record.name = location.name.to_string().to_ascii_lowercase();
         let is_new = !self.journal.contains(record);
         let guard = self.journal.insert(record).await.map_err(DnsError::Journal)?;
 
-        if let Err(error) = self.apply(Change::Add, record).await {
+        if let Err(error) = self.apply(RecordChange::Add, record).await {
             if is_new && error.has_changed_nothing() {
                 self.journal.remove(record);
             }
@@ -172,32 +176,32 @@ impl DnsSolver {
         Ok((guard, location))
     }
 
-    async fn apply(&self, change: Change, record: &Record) -> Result<(), DnsError> {
+    async fn apply(&self, change: RecordChange, record: &ChallengeRecord) -> Result<(), DnsError> {
         let credentials = self.credentials.load_full();
         let provider = credentials.provider()?;
         let trust = self.trust.load_full();
         let client = HttpClient { fetcher: self.fetcher, trust: &trust, credentials: &credentials };
 
         match &provider.api {
-            Api::Cloudflare(api) => {
+            ProviderApi::Cloudflare(api) => {
                 cloudflare::apply(api, &client, &self.cloudflare, change, record, provider.ttl_s).await
             }
-            Api::Rfc2136(server) => rfc2136::apply(server, self.fetcher, change, record, provider.ttl_s).await,
-            Api::Webhook(webhook) => webhook::apply(webhook, &client, change, record).await,
+            ProviderApi::Rfc2136(server) => rfc2136::apply(server, self.fetcher, change, record, provider.ttl_s).await,
+            ProviderApi::Webhook(webhook) => webhook::apply(webhook, &client, change, record).await,
         }
     }
 
-    fn refresh(&self, tables: &Tables, status: &Board) {
-        let credentials = Credentials::read(&self.directory);
+    fn refresh(&self, tables: &ActiveTables, status: &SharedStatus) {
+        let credentials = AcmeCredentials::read(&self.directory);
         if credentials.revision() != self.credentials_revision() {
             self.journal.retry_now();
-            *self.cloudflare.lock() = cloudflare::Memory::default();
+            *self.cloudflare.lock() = cloudflare::CloudflareCache::default();
         }
 
         let problems = credentials.problems(tables.settings.acme.as_ref());
         status.set_problems("dns challenge", problems.into_iter().chain(self.journal.problems()));
         self.credentials.store(Arc::new(credentials));
-        self.trust.store(Arc::new(Trust::new(None, Some(&tables.settings.hosts))));
+        self.trust.store(Arc::new(FetchTrust::new(None, Some(&tables.settings.hosts))));
     }
 
     async fn remove_records(&self) {
@@ -210,7 +214,7 @@ impl DnsSolver {
 
             while let Some(removal) = self.journal.next_removal() {
                 let record = &removal.record;
-                match self.apply(Change::Remove, record).await {
+                match self.apply(RecordChange::Remove, record).await {
                     Ok(()) => {
                         self.journal.remove(record);
                         tracing::info!(name = record.name, "a challenge's record was removed");

@@ -14,20 +14,20 @@ pub(super) struct OrderError {
     pub(super) why: String,
     /// Advice that is more exact than that of the kind.
     pub(super) advice: Option<&'static str>,
-    pub(super) wait: Option<Wait>,
+    pub(super) wait: Option<RetryAfter>,
 }
 
 /// A `Retry-After` of the authority.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wait {
+pub(super) struct RetryAfter {
     /// A Unix time.
     pub(super) until_ms: u64,
-    pub(super) scope: Extent,
+    pub(super) scope: WaitScope,
 }
 
 /// The orders that a wait holds up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum WaitScope {
     Name,
     NewNamesInDomain,
     NewNames,

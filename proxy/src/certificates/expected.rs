@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use overlay_routes::names::certificate_names;
 
-use crate::tables::{CompiledSite, Tables};
+use crate::tables::{ActiveTables, CompiledSite};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ExpectedFiles {
@@ -38,7 +38,7 @@ impl MissingFile {
 
 impl ExpectedFiles {
     /// Decides whether a host name of a site should have a file.
-    pub(super) fn reason(&self, site: &CompiledSite, host: &str, tables: &Tables) -> Option<MissingFile> {
+    pub(super) fn reason(&self, site: &CompiledSite, host: &str, tables: &ActiveTables) -> Option<MissingFile> {
         if !self.covered.is_empty() && certificate_names(host).any(|name| self.covered.contains(&name)) {
             return Some(MissingFile::Removed);
         }

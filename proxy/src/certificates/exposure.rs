@@ -7,32 +7,32 @@ use overlay_control::{ProblemCode, Timestamp, first_names};
 use serde::{Deserialize, Serialize};
 
 use super::inner::is_authority;
-use super::store::Store;
-use crate::status::{Board, problem};
-use crate::storage::Storage;
-use crate::tables::Tables;
+use super::store::CertificateStore;
+use crate::status::{SharedStatus, problem};
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
 
 const FILE: &str = "replaced";
 /// How long a finished replacement is shown.
 const SHOWN_MS: u64 = 7 * 86_400_000;
 
 #[derive(Debug)]
-pub(super) struct Exposure {
-    storage: Storage,
-    latest: Replacement,
+pub(super) struct KeyExposure {
+    storage: StateDirectory,
+    latest: KeyReplacement,
 }
 
 /// The replacement of the keys that revoked hosts have had.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Replacement {
+struct KeyReplacement {
     /// The ids of those hosts; empty if there is nothing to show.
     hosts: BTreeSet<String>,
     includes_authority: bool,
     finished_ms: Option<u64>,
 }
 
-impl Exposure {
-    pub(super) fn load(storage: Storage) -> Self {
+impl KeyExposure {
+    pub(super) fn load(storage: StateDirectory) -> Self {
         Self { latest: storage.load(FILE).unwrap_or_default(), storage }
     }
 
@@ -40,9 +40,9 @@ impl Exposure {
     pub(super) fn update<'a>(
         &mut self,
         names: impl Iterator<Item = &'a String>,
-        store: &Store,
-        tables: &Tables,
-        status: &Board,
+        store: &CertificateStore,
+        tables: &ActiveTables,
+        status: &SharedStatus,
         now_ms: u64,
     ) {
         let certificates: Vec<_> = names.filter_map(|name| store.shared_certificate(name)).collect();
@@ -54,7 +54,7 @@ impl Exposure {
 
         let mut latest = self.latest.clone();
         if latest.finished_ms.is_some_and(|finished_ms| now_ms.saturating_sub(finished_ms) >= SHOWN_MS) {
-            latest = Replacement::default();
+            latest = KeyReplacement::default();
         }
 
         let exposed: Vec<_> = bundles.filter(|bundle| !bundle.known_to.is_disjoint(&tables.revoked)).collect();
@@ -76,7 +76,7 @@ impl Exposure {
     }
 }
 
-impl Replacement {
+impl KeyReplacement {
     fn problem(&self, proxy: &str) -> Option<Problem> {
         if self.hosts.is_empty() {
             return None;

@@ -11,13 +11,13 @@ use overlay_control::api::{PROXY_NAME, Problem};
 use overlay_control::{ProblemCode, first_names};
 
 use super::expected::ExpectedFiles;
-use super::layout::Layout;
-use super::reading::{self, FileError, FilePair};
+use super::layout::DirectoryLayout;
+use super::reading::{self, CertificateFileError, FilePair};
 use super::store::{CertificatesByName, DEFAULT};
-use super::watcher::{FileVersion, Watcher};
+use super::watcher::{DirectoryWatcher, FileVersion};
 use crate::status::problem;
-use crate::storage::Storage;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::storage::StateDirectory;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
 /// The state file with the names that files have covered.
 const COVERED_FILE: &str = "covered";
@@ -31,20 +31,20 @@ const KNOWN_LAYOUTS: &str =
     "the proxy reads NAME.crt or NAME.pem with NAME.key, and the layouts of certbot, Caddy, lego, acme.sh and mkcert";
 
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct CertificateFiles {
     directory: PathBuf,
     /// `None` right after a change, and while the directory cannot be listed.
-    watcher: Option<Watcher>,
+    watcher: Option<DirectoryWatcher>,
     has_warned_of_polling: bool,
-    storage: Storage,
+    storage: StateDirectory,
     /// The last good version of each certificate.
-    copies: Storage,
+    copies: StateDirectory,
     /// By the name of the certificate's file.
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, FileEntry>,
     /// The refused entries, in the order of their next attempts. One may become valid, or an I/O error may pass.
     retries: VecDeque<(String, FilePair)>,
     /// The directory's entries that are not certificates in a known layout, each with its format if that is known.
-    unknown: BTreeMap<String, Option<FileError>>,
+    unknown: BTreeMap<String, Option<CertificateFileError>>,
     /// The names that a file has ever covered.
     covered: BTreeSet<String>,
     list_error: Option<io::Error>,
@@ -53,12 +53,12 @@ pub(super) struct Files {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct FileEntry {
     /// The version of the files that was read last.
     version: Option<PairVersion>,
     /// The last good certificate.
-    certificate: Option<Arc<Certificate>>,
-    error: Option<FileError>,
+    certificate: Option<Arc<TlsCertificate>>,
+    error: Option<CertificateFileError>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,15 +67,15 @@ struct PairVersion {
     key: Option<FileVersion>,
 }
 
-impl Files {
+impl CertificateFiles {
     /// Loads the saved copies. [`Self::reload`] reads the directory.
-    pub(super) fn open(directory: PathBuf, storage: Storage) -> Self {
+    pub(super) fn open(directory: PathBuf, storage: StateDirectory) -> Self {
         let copies = storage.subdirectory("files");
 
         let mut entries = BTreeMap::new();
-        for certificate in copies.load_all().into_iter().flat_map(Certificate::new) {
+        for certificate in copies.load_all().into_iter().flat_map(TlsCertificate::new) {
             let name = certificate.bundle.name.clone();
-            entries.insert(name, Entry { certificate: Some(Arc::new(certificate)), ..Entry::default() });
+            entries.insert(name, FileEntry { certificate: Some(Arc::new(certificate)), ..FileEntry::default() });
         }
 
         let mut files = Self {
@@ -101,7 +101,7 @@ impl Files {
 
     /// Reads the files that have changed, and returns whether anything has.
     pub(super) fn reload(&mut self, now_ms: u64) -> bool {
-        let has_changed = if self.watcher.take_if(Watcher::check).is_some() {
+        let has_changed = if self.watcher.take_if(DirectoryWatcher::check).is_some() {
             // Watching thousands of links takes longer than reading them, so that is left to the next reload.
             self.scan(&mut |_| {}, now_ms)
         } else if self.watcher.is_none() {
@@ -151,7 +151,7 @@ impl Files {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let directory = self.directory.display();
         let next = format!("correct it in {directory}, where the group {PROXY_NAME} must be able to read it");
-        let refusal = |what: String, error: &FileError| {
+        let refusal = |what: String, error: &CertificateFileError| {
             problem(ProblemCode::SiteCertificate, what, error, error.advice().unwrap_or_else(|| next.clone()))
         };
         let mut problems = Vec::new();
@@ -189,7 +189,7 @@ impl Files {
     fn scan(&mut self, watch: &mut dyn FnMut(&Path), now_ms: u64) -> bool {
         let was_listed = self.list_error.take().is_none();
 
-        match Layout::read(&self.directory, watch) {
+        match DirectoryLayout::read(&self.directory, watch) {
             Ok(layout) => self.apply_layout(layout, now_ms) || !was_listed,
             Err(error) => {
                 self.list_error = Some(error);
@@ -199,7 +199,7 @@ impl Files {
     }
 
     fn scan_and_watch(&mut self, now_ms: u64) -> bool {
-        let mut watcher = Watcher::new(&self.directory);
+        let mut watcher = DirectoryWatcher::new(&self.directory);
         let has_changed = self.scan(&mut |path| watcher.insert(path), now_ms);
 
         if let Some(error) = watcher.costly_refusal()
@@ -229,7 +229,7 @@ impl Files {
     }
 
     /// Brings the entries in line with the directory, and returns whether any has changed.
-    fn apply_layout(&mut self, layout: Layout, now_ms: u64) -> bool {
+    fn apply_layout(&mut self, layout: DirectoryLayout, now_ms: u64) -> bool {
         let mut unknown: BTreeMap<_, _> = layout.unknown.into_iter().map(|name| (name, None)).collect();
         for (name, error) in unknown.iter_mut().take(MAX_EXAMINED) {
             *error = reading::convertible(&self.directory.join(name));
@@ -241,7 +241,7 @@ impl Files {
             self.entries.keys().filter(|name| !layout.pairs.contains_key(*name)).cloned().collect();
         for name in removed {
             self.entries.remove(&name);
-            self.copies.remove(&Bundle::file_name(&name));
+            self.copies.remove(&PemBundle::file_name(&name));
             has_changed = true;
         }
 
@@ -273,7 +273,7 @@ impl Files {
 
         if entry.certificate.as_ref().is_none_or(|old| old.bundle != certificate.bundle) {
             tracing::info!(file = name, names = ?certificate.names, "a certificate is active");
-            let _ = self.copies.save(&Bundle::file_name(name), &certificate.bundle);
+            let _ = self.copies.save(&PemBundle::file_name(name), &certificate.bundle);
         }
         entry.certificate = Some(Arc::new(certificate));
         entry.error = None;
@@ -296,17 +296,22 @@ impl Files {
     }
 }
 
-impl Entry {
+impl FileEntry {
     /// Reads a certificate, and checks that it may replace the active one.
-    fn read_replacement(&self, name: &str, pair: &FilePair, now_ms: u64) -> Result<Certificate, FileError> {
+    fn read_replacement(
+        &self,
+        name: &str,
+        pair: &FilePair,
+        now_ms: u64,
+    ) -> Result<TlsCertificate, CertificateFileError> {
         let certificate = pair.read(name)?;
         if certificate.names.is_empty() && !is_default(name) {
-            return Err(FileError::NoNames);
+            return Err(CertificateFileError::NoNames);
         }
 
         let is_old_valid = self.certificate.as_ref().is_some_and(|old| old.valid_ms.contains(&now_ms));
         if is_old_valid && !certificate.valid_ms.contains(&now_ms) {
-            return Err(FileError::OutsideValidity);
+            return Err(CertificateFileError::OutsideValidity);
         }
 
         Ok(certificate)
@@ -314,7 +319,7 @@ impl Entry {
 
     /// Whether its files cannot be read, and so could be those of any site.
     fn is_unreadable(&self) -> bool {
-        let Some(FileError::Io { kind, .. }) = self.error else { return false };
+        let Some(CertificateFileError::Io { kind, .. }) = self.error else { return false };
 
         // A certificate that merely has no key beside it is usually an authority's.
         let has_chain = self.version.is_some_and(|version| version.chain.is_some());

@@ -21,9 +21,9 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 use crate::clock::unix_ms;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::tls::certificate::{Bundle, Certificate, INNER_AUTHORITY, pem};
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::{INNER_AUTHORITY, PemBundle, TlsCertificate, pem};
 
 const LOCAL_FILE: &str = "local-authority";
 const AUTHORITY_LIFETIME: Duration = Duration::days(20 * 365);
@@ -43,23 +43,26 @@ pub(super) fn is_authority(name: &str) -> bool {
 }
 
 /// The names of the authorities for the local domains.
-pub(super) fn local_authorities(tables: &Tables) -> BTreeSet<String> {
+pub(super) fn local_authorities(tables: &ActiveTables) -> BTreeSet<String> {
     let domains = tables.settings.local_domains.iter();
     domains.filter_map(|domain| tables.settings.local_authority(&domain.0)).collect()
 }
 
 /// The domain for which an authority signs.
-pub(super) fn domain_of<'a>(name: &'a str, tables: &'a Tables) -> &'a str {
+pub(super) fn domain_of<'a>(name: &'a str, tables: &'a ActiveTables) -> &'a str {
     name.strip_prefix(LOCAL_AUTHORITY).unwrap_or(&tables.domain)
 }
 
 /// Creates an authority with a new key. Its chain ends with the root.
-pub(super) fn create_authority(name: &str, tables: &Tables) -> Result<Bundle> {
+pub(super) fn create_authority(name: &str, tables: &ActiveTables) -> Result<PemBundle> {
     let domain = domain_of(name, tables);
     let key = KeyPair::generate()?;
     let mut params = authority_params([domain], common_name(name).as_deref());
     if name == INNER_AUTHORITY && tables.others().any(|peer| peer.needs_old_authority) {
-        return Ok(Bundle { origin: domain.to_owned(), ..Bundle::generated(name, &params.self_signed(&key)?, &key) });
+        return Ok(PemBundle {
+            origin: domain.to_owned(),
+            ..PemBundle::generated(name, &params.self_signed(&key)?, &key)
+        });
     }
 
     let root_key = KeyPair::generate()?;
@@ -68,17 +71,17 @@ pub(super) fn create_authority(name: &str, tables: &Tables) -> Result<Bundle> {
     let root_certificate = root.self_signed(&root_key)?;
 
     params.use_authority_key_identifier_extension = true;
-    let mut bundle = Bundle::generated(name, &params.signed_by(&key, &Issuer::new(root, root_key))?, &key);
+    let mut bundle = PemBundle::generated(name, &params.signed_by(&key, &Issuer::new(root, root_key))?, &key);
     bundle.chain += &pem("CERTIFICATE", root_certificate.der());
-    Ok(Bundle { origin: domain.to_owned(), ..bundle })
+    Ok(PemBundle { origin: domain.to_owned(), ..bundle })
 }
 
 /// The certificate that clients install, in PEM.
-pub(super) fn root_of(authority: &Certificate) -> String {
+pub(super) fn root_of(authority: &TlsCertificate) -> String {
     authority.key.cert.last().map(|root| pem("CERTIFICATE", root)).unwrap_or_default()
 }
 
-pub(super) fn has_old_form(authority: &Certificate) -> bool {
+pub(super) fn has_old_form(authority: &TlsCertificate) -> bool {
     authority.key.cert.len() == 1
 }
 
@@ -88,7 +91,7 @@ fn common_name(authority: &str) -> Option<String> {
 }
 
 /// Issues a certificate for a site. Its origin is the authority's fingerprint.
-pub(super) fn issue(authority: &Certificate, name: &str, is_local: bool) -> Result<Certificate> {
+pub(super) fn issue(authority: &TlsCertificate, name: &str, is_local: bool) -> Result<TlsCertificate> {
     let subject = common_name(&authority.bundle.name);
     let subject = subject.as_deref().or(is_local.then_some(OLD_LOCAL_NAME));
     let issuer = Issuer::new(authority_params([], subject), signing_key(authority)?);
@@ -102,11 +105,11 @@ pub(super) fn issue(authority: &Certificate, name: &str, is_local: bool) -> Resu
 
     // This key signs every handshake, and the library's default, P-384, is many times slower.
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let mut bundle = Bundle::generated(name, &params.signed_by(&key, &issuer)?, &key);
+    let mut bundle = PemBundle::generated(name, &params.signed_by(&key, &issuer)?, &key);
     if let [intermediate, _root] = &authority.key.cert[..] {
         bundle.chain += &pem("CERTIFICATE", intermediate);
     }
-    Certificate::new(Bundle { origin: authority.fingerprint.clone(), ..bundle })
+    TlsCertificate::new(PemBundle { origin: authority.fingerprint.clone(), ..bundle })
 }
 
 /// The old form's root for the local domains. It is saved, so that it stays the same until they or the key change.
@@ -120,11 +123,16 @@ pub(super) struct LocalAuthority {
 }
 
 impl LocalAuthority {
-    pub(super) fn load(storage: &Storage) -> Self {
+    pub(super) fn load(storage: &StateDirectory) -> Self {
         storage.load(LOCAL_FILE).unwrap_or_default()
     }
 
-    pub(super) fn update(&mut self, authority: &Certificate, domains: &[HostName], storage: &Storage) -> Result<()> {
+    pub(super) fn update(
+        &mut self,
+        authority: &TlsCertificate,
+        domains: &[HostName],
+        storage: &StateDirectory,
+    ) -> Result<()> {
         let domains: Vec<String> = domains.iter().map(|domain| domain.0.clone()).collect();
         if domains == self.domains && (domains.is_empty() || self.origin == authority.fingerprint) {
             return Ok(());
@@ -143,7 +151,7 @@ impl LocalAuthority {
     }
 }
 
-fn signing_key(authority: &Certificate) -> Result<KeyPair> {
+fn signing_key(authority: &TlsCertificate) -> Result<KeyPair> {
     Ok(KeyPair::try_from(&PrivateKeyDer::from_pem_slice(authority.bundle.key.as_bytes())?)?)
 }
 

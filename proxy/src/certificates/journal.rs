@@ -9,8 +9,8 @@ use std::{fmt, io};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::storage::Storage;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::storage::StateDirectory;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
 const DIRECTORY: &str = "orders";
 
@@ -26,12 +26,12 @@ pub(super) struct SavedOrder {
     /// The fingerprint of the certificate that the name had from this directory.
     pub(super) replaces: Option<String>,
     pub(super) placed_ms: u64,
-    pub(super) stage: Stage,
+    pub(super) stage: OrderStage,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Stage {
+pub(super) enum OrderStage {
     Placed,
     /// The authority may have issued the certificate. A long wait that it asks for moves the time to its end.
     Finalizing {
@@ -51,25 +51,25 @@ impl fmt::Debug for SavedOrder {
 
 impl SavedOrder {
     pub(super) fn is_open(&self) -> bool {
-        !matches!(self.stage, Stage::Closed { .. })
+        !matches!(self.stage, OrderStage::Closed { .. })
     }
 
     /// Whether the name has got a certificate from this directory since, by this order or from a peer.
-    pub(super) fn is_fulfilled_by(&self, current: Option<&Certificate>) -> bool {
+    pub(super) fn is_fulfilled_by(&self, current: Option<&TlsCertificate>) -> bool {
         current.is_some_and(|certificate| Some(&certificate.fingerprint) != self.replaces.as_ref())
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Journal {
-    storage: Option<Storage>,
+pub(super) struct OrderJournal {
+    storage: Option<StateDirectory>,
     /// By name and URL.
     orders: BTreeMap<String, BTreeMap<String, SavedOrder>>,
 }
 
-impl Journal {
+impl OrderJournal {
     /// Replaces the orders with the saved ones, and saves all further ones.
-    pub(super) fn load(&mut self, storage: &Storage) {
+    pub(super) fn load(&mut self, storage: &StateDirectory) {
         let storage = storage.subdirectory(DIRECTORY);
 
         self.orders.clear();
@@ -88,14 +88,19 @@ impl Journal {
     }
 
     /// The order to resume, given the name's certificate from that directory.
-    pub(super) fn unfinished(&self, name: &str, directory: &str, current: Option<&Certificate>) -> Option<SavedOrder> {
+    pub(super) fn unfinished(
+        &self,
+        name: &str,
+        directory: &str,
+        current: Option<&TlsCertificate>,
+    ) -> Option<SavedOrder> {
         self.open_orders(name).find(|order| order.directory == directory && !order.is_fulfilled_by(current)).cloned()
     }
 
     /// Adds or updates an order, unless it cannot be saved.
     pub(super) fn try_insert(&mut self, order: &SavedOrder) -> io::Result<()> {
         if let Some(storage) = &self.storage {
-            storage.save(&Bundle::file_name(&order.url), order)?;
+            storage.save(&PemBundle::file_name(&order.url), order)?;
         }
 
         self.insert_unsaved(order.clone());
@@ -112,20 +117,24 @@ impl Journal {
 
     /// Notes that the certificate of a finalized order cannot be collected before a time.
     pub(super) fn postpone_collection(&mut self, name: &str, until_ms: u64) {
-        let finalized = self.open_orders(name).find(|order| order.stage != Stage::Placed).cloned();
+        let finalized = self.open_orders(name).find(|order| order.stage != OrderStage::Placed).cloned();
         if let Some(order) = finalized {
-            self.insert(SavedOrder { stage: Stage::Finalizing { since_ms: until_ms }, ..order });
+            self.insert(SavedOrder { stage: OrderStage::Finalizing { since_ms: until_ms }, ..order });
         }
     }
 
     /// Forgets an order's key, and has its authorizations deactivated.
     pub(super) fn close(&mut self, order: SavedOrder) {
-        self.insert(SavedOrder { key: Zeroizing::default(), stage: Stage::Closed { deactivate_at_ms: 0 }, ..order });
+        self.insert(SavedOrder {
+            key: Zeroizing::default(),
+            stage: OrderStage::Closed { deactivate_at_ms: 0 },
+            ..order
+        });
     }
 
     pub(super) fn remove(&mut self, order: &SavedOrder) {
         if let Some(storage) = &self.storage {
-            storage.remove(&Bundle::file_name(&order.url));
+            storage.remove(&PemBundle::file_name(&order.url));
         }
 
         if let Some(orders) = self.orders.get_mut(&order.name) {

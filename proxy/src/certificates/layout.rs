@@ -31,25 +31,25 @@ const KEY_ENDINGS: [(&str, &str); 12] = [
 ];
 
 #[derive(Debug, Default)]
-pub(super) struct Layout {
+pub(super) struct DirectoryLayout {
     /// The files of each certificate and its key, by the path of the entry below the directory.
     pub(super) pairs: BTreeMap<String, FilePair>,
     /// The entries that belong to none of them.
     pub(super) unknown: BTreeSet<String>,
 }
 
-impl Layout {
+impl DirectoryLayout {
     /// Lists a directory. `watch` gets every path that its certificates depend on, before that is read.
     pub(super) fn read(directory: &Path, watch: &mut dyn FnMut(&Path)) -> io::Result<Self> {
         let entries = match list(directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.is_symlink() => Entries::new(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !directory.is_symlink() => DirectoryEntries::new(),
             entries => entries?,
         };
         for path in entries.values() {
             watch(path);
         }
 
-        let mut search = Search { root: directory, watch, pairs: BTreeMap::new() };
+        let mut search = DirectorySearch { root: directory, watch, pairs: BTreeMap::new() };
         let mut unknown = BTreeSet::new();
         for (name, path) in &entries {
             let count_before = search.pairs.len();
@@ -87,15 +87,15 @@ impl Layout {
 }
 
 /// The paths in a directory, by their names.
-type Entries = BTreeMap<String, PathBuf>;
+type DirectoryEntries = BTreeMap<String, PathBuf>;
 
-struct Search<'a> {
+struct DirectorySearch<'a> {
     root: &'a Path,
     watch: &'a mut dyn FnMut(&Path),
     pairs: BTreeMap<String, FilePair>,
 }
 
-impl Search<'_> {
+impl DirectorySearch<'_> {
     fn insert(&mut self, entry: &Path, pair: FilePair) {
         let name = entry.strip_prefix(self.root).unwrap_or(entry);
         self.pairs.insert(name.to_string_lossy().into_owned(), pair);
@@ -163,8 +163,8 @@ impl Search<'_> {
     }
 }
 
-fn list(directory: &Path) -> io::Result<Entries> {
-    let mut entries = Entries::new();
+fn list(directory: &Path) -> io::Result<DirectoryEntries> {
+    let mut entries = DirectoryEntries::new();
 
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -188,7 +188,7 @@ fn holds_credentials(name: &str) -> bool {
 }
 
 /// The certificate and key that a file of the top directory stands for.
-fn pair_of_file(name: &str, path: &Path, entries: &Entries) -> Option<FilePair> {
+fn pair_of_file(name: &str, path: &Path, entries: &DirectoryEntries) -> Option<FilePair> {
     let (stem, extension) = name.rsplit_once('.').unwrap_or((name, ""));
     let sibling = |extension: &str| entries.get(&format!("{stem}.{extension}")).cloned();
     let key_by_ending = || {

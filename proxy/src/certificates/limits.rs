@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{ErrorKind, Extent, MAX_CAUSE_CHARS, OrderError};
+use super::error::{ErrorKind, MAX_CAUSE_CHARS, OrderError, WaitScope};
 use super::public_pki::registered_domain;
 use crate::clock::unix_ms;
-use crate::storage::Storage;
+use crate::storage::StateDirectory;
 
 const FILE: &str = "limits";
 pub(super) const WEEK_MS: u64 = 7 * 86_400_000;
@@ -19,9 +19,9 @@ pub(super) const WEEK_MS: u64 = 7 * 86_400_000;
 const MAX_LIMITS: usize = 8192;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Limit {
+pub(super) struct OrderLimit {
     pub(super) directory: String,
-    pub(super) scope: Scope,
+    pub(super) scope: LimitScope,
     /// A Unix time.
     pub(super) until_ms: u64,
     /// The refusal that came with a wait.
@@ -31,7 +31,7 @@ pub(super) struct Limit {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Scope {
+pub(super) enum LimitScope {
     All,
     NewNames,
     NewNamesInDomain(String),
@@ -48,7 +48,7 @@ pub(super) enum Scope {
 
 /// The first certificates that the claims under one delegation get in a week, in each registered domain.
 #[derive(Debug, Clone)]
-pub(super) struct Share {
+pub(super) struct DelegationShare {
     pub(super) delegation: String,
     /// `None` if they are not limited.
     pub(super) per_week: Option<usize>,
@@ -56,7 +56,7 @@ pub(super) struct Share {
 
 /// The reason for an order, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
+pub(super) enum OrderPurpose {
     /// The authority may have issued the certificate already.
     Collection,
     Renewal,
@@ -65,56 +65,56 @@ pub(super) enum Purpose {
 
 /// An order, as far as limits concern it.
 #[derive(Debug, Clone)]
-pub(super) struct Subject {
+pub(super) struct OrderSubject {
     pub(super) directory: String,
     pub(super) name: String,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: OrderPurpose,
     /// Present if only labels ask for the name.
-    pub(super) share: Option<Share>,
+    pub(super) share: Option<DelegationShare>,
 }
 
-impl Subject {
+impl OrderSubject {
     /// The share that the order draws on. Renewals draw on none.
-    pub(super) fn charged_share(&self) -> Option<&Share> {
-        self.share.as_ref().filter(|_| self.purpose == Purpose::FirstCertificate)
+    pub(super) fn charged_share(&self) -> Option<&DelegationShare> {
+        self.share.as_ref().filter(|_| self.purpose == OrderPurpose::FirstCertificate)
     }
 
-    pub(super) fn reservation(&self, duration_ms: u64) -> Limit {
-        self.limit(Scope::Reserved(self.name.clone()), unix_ms() + duration_ms)
+    pub(super) fn reservation(&self, duration_ms: u64) -> OrderLimit {
+        self.limit(LimitScope::Reserved(self.name.clone()), unix_ms() + duration_ms)
     }
 
     /// The note that the authority's resolvers may remember the values of a record.
-    pub(super) fn cached_record(&self, record: &str, duration_ms: u64) -> Limit {
-        self.limit(Scope::Name(record_scope(record)), unix_ms() + duration_ms)
+    pub(super) fn cached_record(&self, record: &str, duration_ms: u64) -> OrderLimit {
+        self.limit(LimitScope::Name(record_scope(record)), unix_ms() + duration_ms)
     }
 
     /// The entry that counts the certificate against its share.
-    pub(super) fn charge(&self) -> Option<Limit> {
+    pub(super) fn charge(&self) -> Option<OrderLimit> {
         let share = self.charged_share().filter(|share| share.per_week.is_some())?;
         Some(self.limit(self.spent(share, &self.name), unix_ms() + WEEK_MS))
     }
 
-    fn spent(&self, share: &Share, name: &str) -> Scope {
+    fn spent(&self, share: &DelegationShare, name: &str) -> LimitScope {
         let domain = registered_domain(&self.name).to_owned();
-        Scope::Spent { delegation: share.delegation.clone(), domain, name: name.to_owned() }
+        LimitScope::Spent { delegation: share.delegation.clone(), domain, name: name.to_owned() }
     }
 
-    fn limit(&self, scope: Scope, until_ms: u64) -> Limit {
-        Limit { directory: self.directory.clone(), scope, until_ms, kind: ErrorKind::Other, why: String::new() }
+    fn limit(&self, scope: LimitScope, until_ms: u64) -> OrderLimit {
+        OrderLimit { directory: self.directory.clone(), scope, until_ms, kind: ErrorKind::Other, why: String::new() }
     }
 }
 
-impl Limit {
+impl OrderLimit {
     /// The limits that follow from the refusal of a request about a name.
     pub(super) fn after(error: &OrderError, directory: &str, name: &str) -> Vec<Self> {
         let Some(wait) = error.wait else { return Vec::new() };
 
-        let own = Scope::Name(name.to_owned());
+        let own = LimitScope::Name(name.to_owned());
         let scopes = match wait.scope {
-            Extent::Name => vec![own],
-            Extent::NewNamesInDomain => vec![own, Scope::NewNamesInDomain(registered_domain(name).to_owned())],
-            Extent::NewNames => vec![own, Scope::NewNames],
-            Extent::All => vec![Scope::All],
+            WaitScope::Name => vec![own],
+            WaitScope::NewNamesInDomain => vec![own, LimitScope::NewNamesInDomain(registered_domain(name).to_owned())],
+            WaitScope::NewNames => vec![own, LimitScope::NewNames],
+            WaitScope::All => vec![LimitScope::All],
         };
 
         let limit = |scope| Self {
@@ -134,20 +134,20 @@ fn record_scope(record: &str) -> String {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Limits {
-    storage: Option<Storage>,
-    by_directory: BTreeMap<String, BTreeMap<Scope, Limit>>,
+pub(super) struct OrderLimits {
+    storage: Option<StateDirectory>,
+    by_directory: BTreeMap<String, BTreeMap<LimitScope, OrderLimit>>,
 }
 
-impl Limits {
+impl OrderLimits {
     /// Adds the saved limits, and saves all further ones.
-    pub(super) fn load(&mut self, storage: &Storage) {
+    pub(super) fn load(&mut self, storage: &StateDirectory) {
         self.extend(storage.load(FILE).unwrap_or_default());
         self.storage = Some(storage.clone());
     }
 
     /// Adds limits. Of two with one scope, the longer stays.
-    pub(super) fn extend(&mut self, limits: Vec<Limit>) {
+    pub(super) fn extend(&mut self, limits: Vec<OrderLimit>) {
         let mut has_changed = false;
 
         for mut limit in limits {
@@ -169,20 +169,23 @@ impl Limits {
     /// Ends the reservation of a name whose certificate has arrived.
     pub(super) fn end_reservation(&mut self, directory: &str, name: &str) {
         if let Some(limits) = self.by_directory.get_mut(directory)
-            && limits.remove(&Scope::Reserved(name.to_owned())).is_some()
+            && limits.remove(&LimitScope::Reserved(name.to_owned())).is_some()
         {
             self.save();
         }
     }
 
     /// The limit that holds an order up for longest.
-    pub(super) fn blocking_limit(&self, subject: &Subject) -> Option<Limit> {
-        let mut scopes = vec![Scope::All, Scope::Name(subject.name.clone())];
-        if subject.purpose != Purpose::Collection {
-            scopes.push(Scope::Reserved(subject.name.clone()));
+    pub(super) fn blocking_limit(&self, subject: &OrderSubject) -> Option<OrderLimit> {
+        let mut scopes = vec![LimitScope::All, LimitScope::Name(subject.name.clone())];
+        if subject.purpose != OrderPurpose::Collection {
+            scopes.push(LimitScope::Reserved(subject.name.clone()));
         }
-        if subject.purpose == Purpose::FirstCertificate {
-            scopes.extend([Scope::NewNames, Scope::NewNamesInDomain(registered_domain(&subject.name).to_owned())]);
+        if subject.purpose == OrderPurpose::FirstCertificate {
+            scopes.extend([
+                LimitScope::NewNames,
+                LimitScope::NewNamesInDomain(registered_domain(&subject.name).to_owned()),
+            ]);
         }
 
         let waits = scopes.iter().filter_map(|scope| self.get(&subject.directory, scope));
@@ -190,7 +193,7 @@ impl Limits {
     }
 
     /// If an order's share is used up, the charge whose end makes room.
-    pub(super) fn exhausted_share(&self, subject: &Subject) -> Option<&Limit> {
+    pub(super) fn exhausted_share(&self, subject: &OrderSubject) -> Option<&OrderLimit> {
         let share = subject.charged_share()?;
         let per_week = share.per_week?;
         let own = subject.spent(share, &subject.name);
@@ -200,38 +203,39 @@ impl Limits {
         let charges = self.by_directory.get(&subject.directory)?.range(range).map(|(_, limit)| limit);
 
         let now_ms = unix_ms();
-        let mut others: Vec<&Limit> = charges.filter(|limit| now_ms < limit.until_ms && limit.scope != own).collect();
+        let mut others: Vec<&OrderLimit> =
+            charges.filter(|limit| now_ms < limit.until_ms && limit.scope != own).collect();
         others.sort_by_key(|limit| limit.until_ms);
         others.get(others.len().checked_sub(per_week)?).copied()
     }
 
     /// The Unix time until which an authority may remember earlier values of a record.
     pub(super) fn cached_until_ms(&self, directory: &str, record: &str) -> Option<u64> {
-        Some(self.get(directory, &Scope::Name(record_scope(record)))?.until_ms)
+        Some(self.get(directory, &LimitScope::Name(record_scope(record)))?.until_ms)
     }
 
     /// Whether an authority wants no requests at all for now.
     pub(super) fn is_closed(&self, directory: &str) -> bool {
-        self.get(directory, &Scope::All).is_some()
+        self.get(directory, &LimitScope::All).is_some()
     }
 
     /// The limits that a peer should know before it orders a name. A reservation may be its own, and is left out.
-    pub(super) fn concerning(&self, name: &str) -> Vec<Limit> {
+    pub(super) fn concerning(&self, name: &str) -> Vec<OrderLimit> {
         let own_domain = registered_domain(name);
-        let applies = |limit: &&Limit| match &limit.scope {
-            Scope::All | Scope::NewNames => true,
-            Scope::NewNamesInDomain(domain) | Scope::Spent { domain, .. } => domain == own_domain,
-            Scope::Name(limited) => limited == name || limited.starts_with(&record_scope("")),
-            Scope::Reserved(_) => false,
+        let applies = |limit: &&OrderLimit| match &limit.scope {
+            LimitScope::All | LimitScope::NewNames => true,
+            LimitScope::NewNamesInDomain(domain) | LimitScope::Spent { domain, .. } => domain == own_domain,
+            LimitScope::Name(limited) => limited == name || limited.starts_with(&record_scope("")),
+            LimitScope::Reserved(_) => false,
         };
         self.all().filter(applies).filter(|limit| unix_ms() < limit.until_ms).cloned().collect()
     }
 
-    fn get(&self, directory: &str, scope: &Scope) -> Option<&Limit> {
+    fn get(&self, directory: &str, scope: &LimitScope) -> Option<&OrderLimit> {
         self.by_directory.get(directory)?.get(scope).filter(|limit| unix_ms() < limit.until_ms)
     }
 
-    fn all(&self) -> impl Iterator<Item = &Limit> {
+    fn all(&self) -> impl Iterator<Item = &OrderLimit> {
         self.by_directory.values().flat_map(BTreeMap::values)
     }
 

@@ -15,23 +15,23 @@ use overlay_routes::proxy::{AcmeChallenge, AcmeSettings, LOCAL_AUTHORITY};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::exposure::Exposure;
-use super::files::Files;
+use super::exposure::KeyExposure;
+use super::files::CertificateFiles;
 use super::inner::{self, LocalAuthority};
 use super::peers::{self, PeerRequest, PeerResponse};
 use super::plain;
-use super::remote::Remote;
-use super::replication::{self, Replication};
-use super::report::{OrderReport, Report};
-use super::repository::Shelf;
-use super::requirements::{Requirements, SiteFault};
-use super::scheduler::Scheduler;
-use super::store::Store;
+use super::remote::RemoteAccess;
+use super::replication::{self, CertificateReplication};
+use super::report::{CertificateReport, OrderReport};
+use super::repository::CertificateRepository;
+use super::requirements::{CertificateRequirements, SiteFault};
+use super::scheduler::OrderScheduler;
+use super::store::CertificateStore;
 use crate::clock::unix_ms;
-use crate::status::Board;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::status::SharedStatus;
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::{INNER_AUTHORITY, TlsCertificate};
 
 const TICK: Duration = Duration::from_millis(500);
 /// The time between two passes while nothing changes, for each site and certificate. A pass takes microseconds for each.
@@ -43,36 +43,36 @@ const FIRST_ORDER_DELAY: Duration = Duration::from_secs(4);
 /// Gossip may still name a certificate that a peer has replaced. This pause keeps that from becoming a busy loop.
 const FETCH_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) struct Manager<R: Remote> {
+pub(super) struct CertificateManager<R: RemoteAccess> {
     remote: Arc<R>,
-    store: &'static Store,
-    tables: &'static ArcSwap<Tables>,
-    status: &'static Board,
-    storage: Storage,
-    files: Files,
-    repository: Shelf,
-    scheduler: Scheduler<R>,
-    exposure: Exposure,
+    store: &'static CertificateStore,
+    tables: &'static ArcSwap<ActiveTables>,
+    status: &'static SharedStatus,
+    storage: StateDirectory,
+    files: CertificateFiles,
+    repository: CertificateRepository,
+    scheduler: OrderScheduler<R>,
+    exposure: KeyExposure,
     local_authority: LocalAuthority,
-    replication: Replication,
+    replication: CertificateReplication,
     /// The names whose certificates are fetched from peers.
     needed: BTreeSet<String>,
     fetches: JoinSet<FinishedFetch>,
     /// The time of the first order; `None` once it has come.
     first_order: Option<Instant>,
     /// `None` if files have changed or a job has finished since.
-    last_pass: Option<Pass>,
+    last_pass: Option<ManagerPass>,
 }
 
 /// One pass over all sites and certificates.
-struct Pass {
-    tables: Weak<Tables>,
+struct ManagerPass {
+    tables: Weak<ActiveTables>,
     credentials_revision: u64,
     repeat_at: Instant,
 }
 
-impl Pass {
-    fn is_current(&self, tables: &Arc<Tables>, credentials_revision: u64) -> bool {
+impl ManagerPass {
+    fn is_current(&self, tables: &Arc<ActiveTables>, credentials_revision: u64) -> bool {
         self.credentials_revision == credentials_revision
             && self.tables.as_ptr() == Arc::as_ptr(tables)
             && Instant::now() < self.repeat_at
@@ -84,20 +84,20 @@ struct FinishedFetch {
     result: Result<PeerResponse>,
 }
 
-impl<R: Remote> Manager<R> {
+impl<R: RemoteAccess> CertificateManager<R> {
     /// Applies the saved certificates and those in `directory`.
     pub(super) fn open(
         remote: R,
-        store: &'static Store,
-        tables: &'static ArcSwap<Tables>,
-        status: &'static Board,
-        storage: Storage,
+        store: &'static CertificateStore,
+        tables: &'static ArcSwap<ActiveTables>,
+        status: &'static SharedStatus,
+        storage: StateDirectory,
         directory: PathBuf,
     ) -> Self {
         let remote = Arc::new(remote);
         plain::load(store, &storage);
 
-        let files = Files::open(directory, storage.clone());
+        let files = CertificateFiles::open(directory, storage.clone());
         store.expected.store(Arc::new(files.expected()));
         status.change_state(|state| state.key = remote.fingerprint().to_owned());
 
@@ -107,11 +107,11 @@ impl<R: Remote> Manager<R> {
             tables,
             status,
             files,
-            repository: Shelf::new(store, &storage),
-            scheduler: Scheduler::new(remote, store, storage.clone()),
-            exposure: Exposure::load(storage.clone()),
+            repository: CertificateRepository::new(store, &storage),
+            scheduler: OrderScheduler::new(remote, store, storage.clone()),
+            exposure: KeyExposure::load(storage.clone()),
             local_authority: LocalAuthority::load(&storage),
-            replication: Replication::default(),
+            replication: CertificateReplication::default(),
             needed: BTreeSet::new(),
             fetches: JoinSet::new(),
             first_order: Some(Instant::now() + FIRST_ORDER_DELAY),
@@ -172,10 +172,10 @@ impl<R: Remote> Manager<R> {
         }
 
         let repeat_at = Instant::now() + self.idle_interval(&tables);
-        self.last_pass = Some(Pass { tables: Arc::downgrade(&tables), credentials_revision, repeat_at });
+        self.last_pass = Some(ManagerPass { tables: Arc::downgrade(&tables), credentials_revision, repeat_at });
     }
 
-    fn idle_interval(&self, tables: &Tables) -> Duration {
+    fn idle_interval(&self, tables: &ActiveTables) -> Duration {
         let names = tables.sites.values().count() + self.store.files.load().len() + self.store.shared.read().len();
         let interval = IDLE_INTERVAL_PER_NAME * u32::try_from(names).unwrap_or(u32::MAX);
         interval.min(MAX_IDLE_INTERVAL)
@@ -190,12 +190,12 @@ impl<R: Remote> Manager<R> {
     }
 
     /// Catches up with the store and the tables, and reports. This needs no network.
-    fn refresh<'a>(&mut self, tables: &'a Tables) -> Requirements<'a> {
+    fn refresh<'a>(&mut self, tables: &'a ActiveTables) -> CertificateRequirements<'a> {
         let now_ms = unix_ms();
         self.repository.arrange(tables);
         self.update_old_local_authority(tables);
 
-        let requirements = Requirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
+        let requirements = CertificateRequirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
         self.needed = requirements.shared.keys().chain(&requirements.covering).cloned().collect();
         self.scheduler.update(&requirements, tables);
         self.replication.forget_stopped_peers(tables);
@@ -210,7 +210,7 @@ impl<R: Remote> Manager<R> {
     }
 
     /// Keeps the local authority of 0.5.0 for as long as any host has it.
-    fn update_old_local_authority(&mut self, tables: &Tables) {
+    fn update_old_local_authority(&mut self, tables: &ActiveTables) {
         let Some(authority) = self.store.shared_certificate(INNER_AUTHORITY) else { return };
         let is_in_use =
             !self.local_authority.certificate.is_empty() || tables.others().any(|peer| peer.needs_old_authority);
@@ -223,8 +223,8 @@ impl<R: Remote> Manager<R> {
         }
     }
 
-    fn report(&self, requirements: &Requirements<'_>, still_plain: &[&str], tables: &Tables) {
-        let mut report = Report::default();
+    fn report(&self, requirements: &CertificateRequirements<'_>, still_plain: &[&str], tables: &ActiveTables) {
+        let mut report = CertificateReport::default();
         report.add_problems(self.files.problems());
         report.add_problems(self.repository.problem());
 
@@ -261,7 +261,7 @@ impl<R: Remote> Manager<R> {
     }
 
     /// Starts to fetch those of a peer's certificates that may be better than this host's.
-    fn fetch_from(&mut self, peer: &ProxyPeer, tables: &Tables) {
+    fn fetch_from(&mut self, peer: &ProxyPeer, tables: &ActiveTables) {
         let is_needed = |offer: &CertificateState| {
             self.needed.contains(&offer.name) && replication::may_be_better(offer, self.store, tables)
         };
@@ -280,7 +280,7 @@ impl<R: Remote> Manager<R> {
     ///
     /// Peers do not answer a proxy that they do not know. A revoked host would have to replace each new certificate at
     /// once, and so use up the authority's limits.
-    fn may_order(&self, tables: &Tables) -> bool {
+    fn may_order(&self, tables: &ActiveTables) -> bool {
         let own = tables.peers.iter().find(|peer| peer.key == self.remote.fingerprint());
         own.is_some_and(|own| own.host.state == ProxyRunState::Running && !tables.revoked.contains(&own.id))
     }
@@ -293,7 +293,7 @@ impl<R: Remote> Manager<R> {
         let tables = self.tables.load_full();
         let mut rejected = Vec::new();
 
-        for theirs in bundles.into_iter().flat_map(Certificate::new) {
+        for theirs in bundles.into_iter().flat_map(TlsCertificate::new) {
             let name = &theirs.bundle.name;
 
             if self.needed.contains(name) && self.store.is_improved_by(&theirs, &tables) {

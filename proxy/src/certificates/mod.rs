@@ -1,6 +1,6 @@
 //! Certificates: from files, from an ACME authority, and from the proxies' own authority for inner names.
 //!
-//! Handshakes read the [`Store`], and the loop in [`manager`] fills it. That loop reaches the network only through
+//! Handshakes read the [`CertificateStore`], and the loop in [`manager`] fills it. That loop reaches the network only through
 //! the trait in [`remote`], so tests run it under paused time.
 //!
 //! The hosts of a proxy *share* their ACME certificates and the inner authority, without a database. Gossip carries
@@ -41,5 +41,5 @@ mod tests;
 mod watcher;
 
 pub(crate) use peers::PEER_PORT;
-pub(crate) use service::{CertificateService, Parts};
-pub(crate) use store::Store;
+pub(crate) use service::{CertificateService, ServiceDependencies};
+pub(crate) use store::CertificateStore;

@@ -12,14 +12,14 @@ use super::acme::{AcmeClient, OrderHooks, POLL_TIMEOUT};
 use super::challenges::ChallengeResponse;
 use super::error::{ErrorKind, OrderError};
 use super::inner;
-use super::journal::Stage;
-use super::limits::{Limit, Purpose, Subject};
+use super::journal::OrderStage;
+use super::limits::{OrderLimit, OrderPurpose, OrderSubject};
 use super::peers::{self, PeerRequest};
-use super::remote::{Published, Remote};
-use super::store::Store;
+use super::remote::{PublishedRecord, RemoteAccess};
+use super::store::CertificateStore;
 use crate::clock::unix_ms;
-use crate::tables::Tables;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::tables::ActiveTables;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
 /// The short waits that one job sits out before it counts as failed, and their bounds.
 const MAX_SHORT_WAITS: usize = 5;
@@ -33,28 +33,28 @@ const SLOW_RESERVATION_MS: u64 = 4_000_000;
 const MAX_CACHE_S: u32 = 60;
 const CACHE_MARGIN: Duration = Duration::from_secs(2);
 
-pub(super) struct Order<R: Remote> {
-    pub(super) subject: Subject,
-    pub(super) issuer: Issuer<R>,
-    pub(super) store: &'static Store,
+pub(super) struct CertificateOrder<R: RemoteAccess> {
+    pub(super) subject: OrderSubject,
+    pub(super) issuer: OrderIssuer<R>,
+    pub(super) store: &'static CertificateStore,
     pub(super) remote: Arc<R>,
-    pub(super) tables: Arc<Tables>,
+    pub(super) tables: Arc<ActiveTables>,
 }
 
 /// The signer of a shared certificate.
-pub(super) enum Issuer<R> {
+pub(super) enum OrderIssuer<R> {
     Acme(Arc<AcmeClient<R>>),
     /// The certificate is that of one of the proxy's own authorities.
     SelfSigned,
 }
 
 pub(super) enum OrderOutcome {
-    Obtained(Bundle),
+    Obtained(PemBundle),
     /// Another host is ordering the certificate, or knows a limit that forbids it.
     Deferred,
 }
 
-impl<R: Remote> Order<R> {
+impl<R: RemoteAccess> CertificateOrder<R> {
     pub(super) async fn run(&self) -> Result<OrderOutcome, OrderError> {
         // Peers come first, because an authority allows only a few duplicates.
         if let Some(outcome) = self.ask_peers().await {
@@ -62,11 +62,11 @@ impl<R: Remote> Order<R> {
         }
 
         match &self.issuer {
-            Issuer::Acme(client) => {
+            OrderIssuer::Acme(client) => {
                 let current = self.store.issued_by(&self.subject.name, &client.directory);
                 AcmeOrder { order: self, client, current, records: Mutex::default() }.run().await
             }
-            Issuer::SelfSigned => inner::create_authority(&self.subject.name, &self.tables)
+            OrderIssuer::SelfSigned => inner::create_authority(&self.subject.name, &self.tables)
                 .map(OrderOutcome::Obtained)
                 .map_err(|error| OrderError::new(ErrorKind::Other, error)),
         }
@@ -74,7 +74,7 @@ impl<R: Remote> Order<R> {
 
     /// Looks for a peer that has a better certificate, or is ordering one, and learns the peers' limits.
     async fn ask_peers(&self) -> Option<OrderOutcome> {
-        let Subject { name, directory, purpose, .. } = &self.subject;
+        let OrderSubject { name, directory, purpose, .. } = &self.subject;
         let request =
             PeerRequest { names: vec![name.clone()], directory: Some(directory.clone()), ..PeerRequest::default() };
 
@@ -82,12 +82,12 @@ impl<R: Remote> Order<R> {
             let Ok(response) = self.remote.call_peer(peer, &request).await else { continue };
             self.store.limits.lock().extend(response.limits);
 
-            for theirs in response.bundles.into_iter().flat_map(Certificate::new) {
+            for theirs in response.bundles.into_iter().flat_map(TlsCertificate::new) {
                 if theirs.bundle.name == *name && self.store.is_improved_by(&theirs, &self.tables) {
                     return Some(OrderOutcome::Obtained(theirs.bundle));
                 }
             }
-            if response.ordering.contains(name) && *purpose != Purpose::Collection {
+            if response.ordering.contains(name) && *purpose != OrderPurpose::Collection {
                 return Some(OrderOutcome::Deferred);
             }
         }
@@ -105,17 +105,17 @@ impl<R: Remote> Order<R> {
 }
 
 /// The attempts of one job at the authority.
-struct AcmeOrder<'a, R: Remote> {
-    order: &'a Order<R>,
+struct AcmeOrder<'a, R: RemoteAccess> {
+    order: &'a CertificateOrder<R>,
     client: &'a AcmeClient<R>,
-    current: Option<Arc<Certificate>>,
+    current: Option<Arc<TlsCertificate>>,
     /// By key authorization. They outlast an attempt, because the authority may still be validating.
-    records: Mutex<BTreeMap<String, Published<R::TxtRecord>>>,
+    records: Mutex<BTreeMap<String, PublishedRecord<R::TxtRecord>>>,
 }
 
-impl<R: Remote> AcmeOrder<'_, R> {
+impl<R: RemoteAccess> AcmeOrder<'_, R> {
     async fn run(&self) -> Result<OrderOutcome, OrderError> {
-        let Order { subject, store, .. } = self.order;
+        let CertificateOrder { subject, store, .. } = self.order;
         if store.limits.lock().blocking_limit(subject).is_some() {
             return Ok(OrderOutcome::Deferred);
         }
@@ -127,7 +127,7 @@ impl<R: Remote> AcmeOrder<'_, R> {
                 Err(error) => error,
             };
 
-            let limits = Limit::after(&error, &subject.directory, &subject.name);
+            let limits = OrderLimit::after(&error, &subject.directory, &subject.name);
             if !limits.is_empty() {
                 store.limits.lock().extend(limits.clone());
                 self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
@@ -157,7 +157,7 @@ impl<R: Remote> AcmeOrder<'_, R> {
     ///
     /// A domain shares its record with its wildcard, and so do a retry and all names whose CNAMEs lead to one place.
     async fn wait_for_cache_expiry(&self, record: &str, ttl_s: u32) {
-        let Order { subject, store, .. } = self.order;
+        let CertificateOrder { subject, store, .. } = self.order;
         let Some(until_ms) = store.limits.lock().cached_until_ms(&subject.directory, record) else { return };
 
         let wait = cache_time(ttl_s).min(Duration::from_millis(until_ms.saturating_sub(unix_ms())));
@@ -167,16 +167,16 @@ impl<R: Remote> AcmeOrder<'_, R> {
 
     /// Keeps the peers from ordering a duplicate while the authority is slow to issue.
     async fn extend_reservation(&self) {
-        let Order { subject, store, .. } = self.order;
+        let CertificateOrder { subject, store, .. } = self.order;
         let order = store.journal.lock().unfinished(&subject.name, &subject.directory, self.current.as_deref());
-        if order.is_some_and(|order| order.stage != Stage::Placed) {
+        if order.is_some_and(|order| order.stage != OrderStage::Placed) {
             let limits = vec![self.reservation(SLOW_RESERVATION_MS)];
             self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
         }
     }
 
     /// A short-lived certificate must not expire while the peers wait.
-    fn reservation(&self, duration_ms: u64) -> Limit {
+    fn reservation(&self, duration_ms: u64) -> OrderLimit {
         let sixth_ms = self.current.as_ref().map(|current| current.after_sixths(1) - current.valid_ms.start);
         self.order.subject.reservation(sixth_ms.unwrap_or(u64::MAX).min(duration_ms))
     }
@@ -196,7 +196,7 @@ impl<R: Remote> AcmeOrder<'_, R> {
     }
 }
 
-impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
+impl<R: RemoteAccess> OrderHooks for AcmeOrder<'_, R> {
     async fn present(&self, response: ChallengeResponse) -> Result<(), OrderError> {
         let settings = &self.client.settings;
 
@@ -229,7 +229,7 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
 
     /// Charges the delegation's share, and keeps the peers from ordering a duplicate if this host crashes.
     async fn before_finalize(&self) -> Result<(), OrderError> {
-        let Order { subject, store, .. } = self.order;
+        let CertificateOrder { subject, store, .. } = self.order;
         self.records.lock().clear();
 
         if store.limits.lock().exhausted_share(subject).is_some() {

@@ -23,15 +23,15 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use self::pinned::PinnedVerifier;
 use super::challenges::ChallengeResponse;
-use super::journal::Stage;
-use super::limits::{Limit, Scope};
-use super::store::Store;
+use super::journal::OrderStage;
+use super::limits::{LimitScope, OrderLimit};
+use super::store::CertificateStore;
 use crate::clock::unix_ms;
 use crate::socket::Socket;
-use crate::storage::Storage;
-use crate::stream::Stream;
-use crate::tables::Tables;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::storage::StateDirectory;
+use crate::stream::MaybeTlsStream;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 use crate::upstream::{dial, secure};
 use crate::{digest, tls};
 
@@ -64,27 +64,27 @@ pub(super) struct PeerRequest {
     /// The directory from which the caller is about to order. 0.3.0 sends none.
     pub(super) directory: Option<String>,
     /// New limits, which the peer must obey too.
-    pub(super) limits: Vec<Limit>,
+    pub(super) limits: Vec<OrderLimit>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PeerResponse {
-    pub(super) bundles: Vec<Bundle>,
+    pub(super) bundles: Vec<PemBundle>,
     /// The requested names that the caller should leave to the peer.
     pub(super) ordering: BTreeSet<String>,
     /// The limits on the order that the caller is about to place.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) limits: Vec<Limit>,
+    pub(super) limits: Vec<OrderLimit>,
 }
 
 /// The other hosts whose proxy runs.
-pub(super) fn running(tables: &Tables) -> impl Iterator<Item = &ProxyPeer> {
+pub(super) fn running(tables: &ActiveTables) -> impl Iterator<Item = &ProxyPeer> {
     tables.others().filter(|peer| peer.host.state == ProxyRunState::Running)
 }
 
 /// Handles the request of an authenticated peer.
-pub(super) fn respond(mut request: PeerRequest, store: &Store) -> PeerResponse {
+pub(super) fn respond(mut request: PeerRequest, store: &CertificateStore) -> PeerResponse {
     if let Some(challenge) = request.challenge
         && challenge.name.len() + challenge.key_authorization.len() < MAX_CHALLENGE_BYTES
     {
@@ -108,13 +108,14 @@ pub(super) fn respond(mut request: PeerRequest, store: &Store) -> PeerResponse {
 }
 
 /// Whether a peer should leave the order for a name to this host.
-fn is_taken(name: &str, directory: Option<&str>, store: &Store) -> bool {
-    let waits: Vec<Limit> = store.limits.lock().concerning(name);
+fn is_taken(name: &str, directory: Option<&str>, store: &CertificateStore) -> bool {
+    let waits: Vec<OrderLimit> = store.limits.lock().concerning(name);
 
     // 0.3.0 knows no limits, but it waits for an order.
-    let must_wait = directory.is_none() && waits.iter().any(|limit| !matches!(limit.scope, Scope::Spent { .. }));
+    let must_wait = directory.is_none() && waits.iter().any(|limit| !matches!(limit.scope, LimitScope::Spent { .. }));
     let is_collecting = store.journal.lock().open_orders(name).any(|order| {
-        let is_recent = matches!(order.stage, Stage::Finalizing { since_ms } if unix_ms() < since_ms + COLLECTION_MS);
+        let is_recent =
+            matches!(order.stage, OrderStage::Finalizing { since_ms } if unix_ms() < since_ms + COLLECTION_MS);
         is_recent && directory.is_none_or(|directory| directory == order.directory)
     });
 
@@ -130,8 +131,8 @@ pub(super) struct PeerChannel {
 
 impl PeerChannel {
     /// Loads this host's key, or creates one.
-    pub(super) fn open(storage: &Storage) -> Result<Self> {
-        let identity = match storage.load(IDENTITY_FILE).map(Certificate::new) {
+    pub(super) fn open(storage: &StateDirectory) -> Result<Self> {
+        let identity = match storage.load(IDENTITY_FILE).map(TlsCertificate::new) {
             Some(Ok(saved)) => saved,
             Some(Err(_)) | None => create_identity(storage)?,
         };
@@ -151,8 +152,8 @@ impl PeerChannel {
     pub(super) async fn serve(
         self: Arc<Self>,
         listener: TcpListener,
-        store: &'static Store,
-        tables: &'static ArcSwap<Tables>,
+        store: &'static CertificateStore,
+        tables: &'static ArcSwap<ActiveTables>,
     ) {
         loop {
             let Ok((tcp, source)) = listener.accept().await else {
@@ -187,12 +188,12 @@ impl PeerChannel {
         receive(&mut stream).await
     }
 
-    async fn serve_connection(&self, socket: Socket, fingerprint: &str, store: &Store) -> Result<()> {
+    async fn serve_connection(&self, socket: Socket, fingerprint: &str, store: &CertificateStore) -> Result<()> {
         let verifier = Arc::new(PinnedVerifier { fingerprint: fingerprint.to_owned() });
         let config = tls::server_builder().with_client_cert_verifier(verifier).with_cert_resolver(self.resolver());
 
         let session = TlsAcceptor::from(Arc::new(config)).accept(socket).await?;
-        let mut stream = Stream::Tls(Box::new(session.into()));
+        let mut stream = MaybeTlsStream::Tls(Box::new(session.into()));
 
         let request = receive(&mut stream).await?;
         send(&mut stream, &respond(request, store)).await
@@ -203,24 +204,24 @@ impl PeerChannel {
     }
 }
 
-fn create_identity(storage: &Storage) -> Result<Certificate> {
+fn create_identity(storage: &StateDirectory) -> Result<TlsCertificate> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::default().self_signed(&key)?;
-    let bundle = Bundle::generated(IDENTITY_FILE, &certificate, &key);
+    let bundle = PemBundle::generated(IDENTITY_FILE, &certificate, &key);
 
     storage
         .save(IDENTITY_FILE, &bundle)
         .with_context(|| format!("cannot write to {}", storage.directory().display()))?;
-    Certificate::new(bundle)
+    TlsCertificate::new(bundle)
 }
 
 /// The fingerprint of the peer that has an address.
-fn fingerprint_at(address: IpAddr, tables: &Tables) -> Option<String> {
+fn fingerprint_at(address: IpAddr, tables: &ActiveTables) -> Option<String> {
     let peer = tables.others().find(|peer| peer.host.addresses.contains(&address))?;
     Some(peer.key.clone())
 }
 
-async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<()> {
+async fn send(stream: &mut MaybeTlsStream, message: &impl Serialize) -> Result<()> {
     let body = serde_json::to_vec(message)?;
     let length = (body.len() as u32).to_be_bytes();
 
@@ -228,7 +229,7 @@ async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<()> {
     Ok(stream.flush().await?)
 }
 
-async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T> {
+async fn receive<T: DeserializeOwned>(stream: &mut MaybeTlsStream) -> Result<T> {
     let length = stream.read_u32().await?;
     ensure!(length <= MAX_MESSAGE_BYTES, "its message is too large");
 
@@ -248,7 +249,7 @@ mod tests {
 
     fn channel() -> PeerChannel {
         let directory = tempfile::tempdir().unwrap();
-        PeerChannel::open(&Storage::new(directory.path().to_owned())).unwrap()
+        PeerChannel::open(&StateDirectory::new(directory.path().to_owned())).unwrap()
     }
 
     #[tokio::test(start_paused = true)]
@@ -258,7 +259,7 @@ mod tests {
         let client = channel();
         let server = channel();
         let stranger = channel();
-        let store = Store::default();
+        let store = CertificateStore::default();
 
         let succeeds = async |caller: &PeerChannel, callee: &PeerChannel| {
             let mut listener = memory::listen(address);
@@ -290,7 +291,7 @@ mod tests {
             needs_old_authority: false,
         };
         let peers = vec![peer("own", 1), peer("second", 2), peer("third", 3)];
-        let tables = Tables { host: "own".to_owned(), peers, ..Tables::default() };
+        let tables = ActiveTables { host: "own".to_owned(), peers, ..ActiveTables::default() };
 
         assert_eq!(fingerprint_at(address(2), &tables).as_deref(), Some("key of second"));
         assert_eq!(fingerprint_at(address(3), &tables).as_deref(), Some("key of third"));
@@ -300,7 +301,7 @@ mod tests {
 
     #[test]
     fn request_of_an_older_proxy_is_understood() {
-        let store = Store::default();
+        let store = CertificateStore::default();
         store.ordering.lock().insert("a.test".to_owned());
         let request = r#"{"names":["a.test"],"proof":{"name":"b.test","key_authorization":"token.key"}}"#;
 

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use overlay_routes::names::certificate_names;
 use overlay_routes::site::CertificateSource;
 
-use super::store::Store;
-use crate::storage::Storage;
-use crate::tables::{CompiledSite, Tables};
+use super::store::CertificateStore;
+use crate::storage::StateDirectory;
+use crate::tables::{ActiveTables, CompiledSite};
 
 const FILE: &str = "plain";
 
-pub(super) fn load(store: &Store, storage: &Storage) {
+pub(super) fn load(store: &CertificateStore, storage: &StateDirectory) {
     store.plain.store(Arc::new(storage.load(FILE).unwrap_or_default()));
 }
 
 /// Brings the record up to date. Returns the sites that speak plain HTTP only because they wait.
-pub(super) fn update<'a>(store: &Store, storage: &Storage, tables: &'a Tables) -> Vec<&'a str> {
+pub(super) fn update<'a>(store: &CertificateStore, storage: &StateDirectory, tables: &'a ActiveTables) -> Vec<&'a str> {
     let offers = tables.peers.iter().flat_map(|peer| &peer.certificates);
     let offered: BTreeSet<&String> = offers.map(|offer| &offer.name).collect();
     let is_certified_elsewhere = |site: &CompiledSite| {

@@ -12,14 +12,14 @@ const PUBLIC_AUTHORITIES: [&str; 5] = [LETS_ENCRYPT, "zerossl.com", GOOGLE, "ssl
 
 /// How widely an authority's certificates are trusted, as far as the URL of its directory tells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Grade {
+pub(super) enum TrustLevel {
     /// It is meant for testing, and no client trusts it.
     Staging,
     Private,
     Public,
 }
 
-impl Grade {
+impl TrustLevel {
     pub(super) fn of(directory: &str) -> Self {
         let has_word = |word: &str| directory.split(['.', '-', '/', ':']).any(|part| part.eq_ignore_ascii_case(word));
         let is_public = is_public_authority(directory);
@@ -41,7 +41,7 @@ pub(super) fn is_public_authority(directory: &str) -> bool {
 
 /// Whether [`WEEKLY_CERTIFICATES`] is known to apply.
 pub(super) fn has_weekly_limit(directory: &str) -> bool {
-    operator(directory) == Some(LETS_ENCRYPT) && Grade::of(directory) == Grade::Public
+    operator(directory) == Some(LETS_ENCRYPT) && TrustLevel::of(directory) == TrustLevel::Public
 }
 
 /// Whether an account needs a mail address.
@@ -72,14 +72,14 @@ mod tests {
     #[test]
     fn directory_is_graded_by_its_url() {
         for (directory, level) in [
-            ("https://acme-v02.api.letsencrypt.org/directory", Grade::Public),
-            ("https://acme-staging-v02.api.letsencrypt.org/directory", Grade::Staging),
-            ("https://dv.acme-v02.api.pki.goog/directory", Grade::Public),
-            ("https://dv.acme-v02.test-api.pki.goog/directory", Grade::Staging),
-            ("https://letsencrypt.org.test/directory", Grade::Private),
-            ("https://192.0.2.1:14000/dir", Grade::Private),
+            ("https://acme-v02.api.letsencrypt.org/directory", TrustLevel::Public),
+            ("https://acme-staging-v02.api.letsencrypt.org/directory", TrustLevel::Staging),
+            ("https://dv.acme-v02.api.pki.goog/directory", TrustLevel::Public),
+            ("https://dv.acme-v02.test-api.pki.goog/directory", TrustLevel::Staging),
+            ("https://letsencrypt.org.test/directory", TrustLevel::Private),
+            ("https://192.0.2.1:14000/dir", TrustLevel::Private),
         ] {
-            assert_eq!(Grade::of(directory), level, "{directory}");
+            assert_eq!(TrustLevel::of(directory), level, "{directory}");
         }
     }
 }

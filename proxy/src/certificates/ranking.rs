@@ -10,11 +10,11 @@ use overlay_control::api::ProxyRunState;
 use overlay_routes::proxy::AcmeChallenge;
 
 use super::inner::{domain_of, is_authority};
-use super::public_pki::Grade;
+use super::public_pki::TrustLevel;
 use crate::clock::unix_ms;
 use crate::digest;
-use crate::tables::Tables;
-use crate::tls::certificate::Certificate;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::TlsCertificate;
 
 /// The time that a running proxy gets to order, before the next one does.
 const TIME_TO_ORDER: Duration = Duration::from_secs(120);
@@ -22,7 +22,7 @@ const TIME_TO_ORDER: Duration = Duration::from_secs(120);
 const TIME_TO_START: Duration = Duration::from_secs(15);
 
 /// How long this host waits for those ranked before it to order a certificate.
-pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
+pub(super) fn order_delay(name: &str, tables: &ActiveTables) -> Duration {
     let own_rank = rank(name, &tables.host);
     let needs_dns =
         !is_authority(name) && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == AcmeChallenge::Dns);
@@ -47,40 +47,41 @@ pub(super) fn rank<'a>(name: &str, host: &'a str) -> (u64, &'a str) {
 /// Whether a revoked host may have a certificate's key, or the proxy now uses another authority.
 ///
 /// An authority that fewer clients trust takes over only when the certificate is due anyway.
-pub(super) fn must_replace(certificate: &Certificate, tables: &Tables) -> bool {
+pub(super) fn must_replace(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
     is_compromised(certificate, tables) || !has_acceptable_origin(certificate, tables)
 }
 
-fn has_acceptable_origin(certificate: &Certificate, tables: &Tables) -> bool {
+fn has_acceptable_origin(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
     let bundle = &certificate.bundle;
     let is_acceptable = |required: String| {
-        required == bundle.origin || !is_authority(&bundle.name) && Grade::of(&required) < Grade::of(&bundle.origin)
+        required == bundle.origin
+            || !is_authority(&bundle.name) && TrustLevel::of(&required) < TrustLevel::of(&bundle.origin)
     };
 
     required_origin(&bundle.name, tables).is_some_and(is_acceptable)
 }
 
 /// Compares two certificates that cover a name. The greater one is served.
-pub(super) fn compare_for_serving(left: &Certificate, right: &Certificate, tables: &Tables) -> Ordering {
+pub(super) fn compare_for_serving(left: &TlsCertificate, right: &TlsCertificate, tables: &ActiveTables) -> Ordering {
     let now_ms = unix_ms();
     let required = required_origin(&left.bundle.name, tables);
 
-    let merits = |certificate: &Certificate| {
+    let merits = |certificate: &TlsCertificate| {
         let origin = &certificate.bundle.origin;
         let is_valid = now_ms < certificate.valid_ms.end;
-        let is_trusted = Grade::of(origin) != Grade::Staging;
+        let is_trusted = TrustLevel::of(origin) != TrustLevel::Staging;
         let is_secret = !is_compromised(certificate, tables);
         (is_valid, is_trusted, is_secret, required.as_ref() == Some(origin), certificate.valid_ms.start)
     };
     merits(left).cmp(&merits(right))
 }
 
-fn is_compromised(certificate: &Certificate, tables: &Tables) -> bool {
+fn is_compromised(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
     !certificate.bundle.known_to.is_disjoint(&tables.revoked)
 }
 
 /// Whether a peer's certificate should take the place of this host's.
-pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
+pub(super) fn is_better(theirs: &TlsCertificate, own: Option<&TlsCertificate>, tables: &ActiveTables) -> bool {
     let is_authority = is_authority(&theirs.bundle.name);
     let covers_its_site = is_authority || theirs.names.contains(&theirs.bundle.name);
     // Its peers serve it too until it is replaced, and without one this host would refuse its visitors.
@@ -103,7 +104,7 @@ pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables:
 }
 
 /// The origin that a certificate with this name must have; `None` if the proxy has no such source.
-fn required_origin(name: &str, tables: &Tables) -> Option<String> {
+fn required_origin(name: &str, tables: &ActiveTables) -> Option<String> {
     if is_authority(name) {
         Some(domain_of(name, tables).to_owned())
     } else {

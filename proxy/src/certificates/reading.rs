@@ -9,7 +9,7 @@ use overlay_control::api::PROXY_NAME;
 use overlay_routes::pem::{self, ForeignFormat, RequiredContents};
 
 use crate::tls::KeyError;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
 /// The most bytes that are read of a file.
 const MAX_BYTES: u64 = 256 * 1024;
@@ -24,24 +24,24 @@ pub(super) struct FilePair {
 }
 
 impl FilePair {
-    pub(super) fn read(&self, name: &str) -> Result<Certificate, FileError> {
+    pub(super) fn read(&self, name: &str) -> Result<TlsCertificate, CertificateFileError> {
         let chain = read_pem(&self.chain)?;
         let key = read_pem(&self.key)?.into();
-        let bundle = Bundle { name: name.to_owned(), chain, key, ..Bundle::default() };
+        let bundle = PemBundle { name: name.to_owned(), chain, key, ..PemBundle::default() };
 
-        Certificate::new(bundle).map_err(|error| match error.downcast() {
+        TlsCertificate::new(bundle).map_err(|error| match error.downcast() {
             Ok(KeyError::Encrypted) => {
-                FileError::Foreign { path: self.key.clone(), format: ForeignFormat::EncryptedKey }
+                CertificateFileError::Foreign { path: self.key.clone(), format: ForeignFormat::EncryptedKey }
             }
-            Ok(error) => FileError::Key(error),
-            Err(error) => FileError::InvalidContents { message: format!("{error:#}") },
+            Ok(error) => CertificateFileError::Key(error),
+            Err(error) => CertificateFileError::InvalidContents { message: format!("{error:#}") },
         })
     }
 }
 
 /// The reason why a certificate's files are refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FileError {
+pub(super) enum CertificateFileError {
     #[error("{}: {message}", file_name(path))]
     Io { path: PathBuf, kind: io::ErrorKind, message: String },
     #[error("{}: it is not a file", file_name(path))]
@@ -58,7 +58,7 @@ pub(super) enum FileError {
     OutsideValidity,
 }
 
-impl FileError {
+impl CertificateFileError {
     /// The next step, where there is more to say than to correct the file.
     pub(super) fn advice(&self) -> Option<String> {
         match self {
@@ -83,32 +83,37 @@ impl FileError {
 }
 
 /// Reads a file of PEM or DER.
-pub(super) fn read_pem(path: &Path) -> Result<String, FileError> {
-    let io_error =
-        |error: io::Error| FileError::Io { path: path.to_owned(), kind: error.kind(), message: error.to_string() };
+pub(super) fn read_pem(path: &Path) -> Result<String, CertificateFileError> {
+    let io_error = |error: io::Error| CertificateFileError::Io {
+        path: path.to_owned(),
+        kind: error.kind(),
+        message: error.to_string(),
+    };
 
     // Opening a pipe would wait for ever.
     if !fs::metadata(path).map_err(io_error)?.is_file() {
-        return Err(FileError::NotAFile { path: path.to_owned() });
+        return Err(CertificateFileError::NotAFile { path: path.to_owned() });
     }
 
     let file = File::open(path).map_err(io_error)?;
     let mut bytes = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error)?;
 
-    pem::from_file(&bytes).map_err(|format| FileError::Foreign { path: path.to_owned(), format })
+    pem::from_file(&bytes).map_err(|format| CertificateFileError::Foreign { path: path.to_owned(), format })
 }
 
 /// Explains an unused file that a command can convert.
-pub(super) fn convertible(path: &Path) -> Option<FileError> {
+pub(super) fn convertible(path: &Path) -> Option<CertificateFileError> {
     let format = match read_pem(path).err()? {
-        FileError::Foreign { format, .. } => format,
+        CertificateFileError::Foreign { format, .. } => format,
         // Traefik and OpenSSL let only the owner read these.
-        FileError::Io { .. } if path.ends_with("acme.json") => ForeignFormat::Traefik,
-        FileError::Io { .. } if matches!(path.extension()?.to_str()?, "p12" | "pfx") => ForeignFormat::Pkcs12,
+        CertificateFileError::Io { .. } if path.ends_with("acme.json") => ForeignFormat::Traefik,
+        CertificateFileError::Io { .. } if matches!(path.extension()?.to_str()?, "p12" | "pfx") => {
+            ForeignFormat::Pkcs12
+        }
         _ => return None,
     };
-    Some(FileError::Foreign { path: path.to_owned(), format })
+    Some(CertificateFileError::Foreign { path: path.to_owned(), format })
 }
 
 fn file_name(path: &Path) -> Display<'_> {

@@ -13,7 +13,7 @@ use super::peers::{PeerRequest, PeerResponse};
 
 /// A record that the authority can see.
 #[derive(Debug)]
-pub(super) struct Published<Guard> {
+pub(super) struct PublishedRecord<Guard> {
     /// Keeps it in the DNS.
     pub(super) _guard: Guard,
     /// Its name after any CNAMEs.
@@ -22,7 +22,7 @@ pub(super) struct Published<Guard> {
 }
 
 /// Access to other machines, and the credentials for it.
-pub(super) trait Remote: Send + Sync + 'static {
+pub(super) trait RemoteAccess: Send + Sync + 'static {
     /// A record of the DNS challenge, which is removed when this is dropped.
     type TxtRecord: Send + Sync;
 
@@ -42,7 +42,7 @@ pub(super) trait Remote: Send + Sync + 'static {
         &self,
         settings: &AcmeSettings,
         response: &ChallengeResponse,
-    ) -> impl Future<Output = Result<Published<Self::TxtRecord>, OrderError>> + Send;
+    ) -> impl Future<Output = Result<PublishedRecord<Self::TxtRecord>, OrderError>> + Send;
 
     /// Whether this host has the credentials that the kind of challenge needs.
     fn can_order(&self, settings: &AcmeSettings) -> bool;

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::error::OrderError;
 use super::inner::is_authority;
-use super::limits::{Purpose, Subject};
+use super::limits::{OrderPurpose, OrderSubject};
 use super::ranking;
 use crate::clock::unix_ms;
-use crate::tables::Tables;
-use crate::tls::certificate::Certificate;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::TlsCertificate;
 
 /// The bounds on the time between two requests for renewal information.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -24,7 +24,7 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(90);
 const ORDER_PAUSE_MS: Range<u64> = 1000..4000;
 
 /// The Unix time at which a certificate is renewed if the authority suggests none: after two thirds of its lifetime.
-pub(super) fn default_time_ms(certificate: &Certificate) -> u64 {
+pub(super) fn default_time_ms(certificate: &TlsCertificate) -> u64 {
     certificate.after_sixths(4)
 }
 
@@ -38,19 +38,19 @@ pub(super) struct RenewalInfo {
 
 /// The timers of one name.
 #[derive(Debug, Default)]
-pub(super) struct Renewal {
+pub(super) struct RenewalTimers {
     /// Whether an order or a request for renewal information is in flight.
     is_in_flight: bool,
     /// Since when the certificate has been missing or due.
     due_since: Option<Instant>,
     paused_until: Option<Instant>,
-    suggestion: Option<Suggestion>,
+    suggestion: Option<SuggestedRenewal>,
 }
 
 pub(super) enum RenewalState {
     InFlight,
     /// This certificate is not due yet.
-    Current(Arc<Certificate>),
+    Current(Arc<TlsCertificate>),
     /// A certificate is needed, but it is not this host's turn.
     Waiting,
     Due,
@@ -58,14 +58,14 @@ pub(super) enum RenewalState {
 
 /// The result of the last request for renewal information.
 #[derive(Debug)]
-struct Suggestion {
+struct SuggestedRenewal {
     /// The certificate that it is about.
     fingerprint: String,
     renew_at_ms: u64,
     next_poll: Instant,
 }
 
-impl Renewal {
+impl RenewalTimers {
     pub(super) fn is_in_flight(&self) -> bool {
         self.is_in_flight
     }
@@ -78,15 +78,15 @@ impl Renewal {
     /// Updates the timers from the certificate in effect.
     pub(super) fn check(
         &mut self,
-        subject: &Subject,
-        current: Option<Arc<Certificate>>,
-        tables: &Tables,
+        subject: &OrderSubject,
+        current: Option<Arc<TlsCertificate>>,
+        tables: &ActiveTables,
     ) -> RenewalState {
         if self.is_in_flight {
             return RenewalState::InFlight;
         }
 
-        let must_collect = subject.purpose == Purpose::Collection;
+        let must_collect = subject.purpose == OrderPurpose::Collection;
         if let Some(certificate) = current
             && !must_collect
             && !self.is_due(&certificate, tables)
@@ -103,7 +103,7 @@ impl Renewal {
         if is_paused || !may_order { RenewalState::Waiting } else { RenewalState::Due }
     }
 
-    pub(super) fn needs_info(&self, certificate: &Certificate) -> bool {
+    pub(super) fn needs_info(&self, certificate: &TlsCertificate) -> bool {
         self.suggestion_for(certificate).is_none_or(|suggestion| Instant::now() >= suggestion.next_poll)
     }
 
@@ -118,7 +118,7 @@ impl Renewal {
     }
 
     /// Takes the result of a request for renewal information.
-    pub(super) fn finish_info(&mut self, certificate: &Certificate, result: &Result<RenewalInfo, OrderError>) {
+    pub(super) fn finish_info(&mut self, certificate: &TlsCertificate, result: &Result<RenewalInfo, OrderError>) {
         let suggested_ms = result.as_ref().ok().and_then(|info| suggested_time_ms(certificate, info));
         let retry_after = match result {
             Ok(info) => info.retry_after,
@@ -126,14 +126,14 @@ impl Renewal {
         };
 
         self.is_in_flight = false;
-        self.suggestion = Some(Suggestion {
+        self.suggestion = Some(SuggestedRenewal {
             fingerprint: certificate.fingerprint.clone(),
             renew_at_ms: suggested_ms.unwrap_or(default_time_ms(certificate)),
             next_poll: Instant::now() + retry_after.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
         });
     }
 
-    fn is_due(&self, certificate: &Certificate, tables: &Tables) -> bool {
+    fn is_due(&self, certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
         if ranking::must_replace(certificate, tables) {
             return true;
         }
@@ -149,13 +149,13 @@ impl Renewal {
         }
     }
 
-    fn suggestion_for(&self, certificate: &Certificate) -> Option<&Suggestion> {
+    fn suggestion_for(&self, certificate: &TlsCertificate) -> Option<&SuggestedRenewal> {
         self.suggestion.as_ref().filter(|suggestion| suggestion.fingerprint == certificate.fingerprint)
     }
 }
 
 /// The middle of the suggested window, so that all hosts agree.
-fn suggested_time_ms(certificate: &Certificate, info: &RenewalInfo) -> Option<u64> {
+fn suggested_time_ms(certificate: &TlsCertificate, info: &RenewalInfo) -> Option<u64> {
     let middle_s = i64::midpoint(info.window_s.start, info.window_s.end);
     let middle_ms = u64::try_from(middle_s).ok()?.saturating_mul(1000);
 

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::inner::is_authority;
 use super::peers::{self, MAX_NAMES, PEER_PORT};
 use super::ranking;
-use super::store::Store;
+use super::store::CertificateStore;
 use crate::status::problem;
-use crate::tables::Tables;
+use crate::tables::ActiveTables;
 
 /// The delay after a failed fetch.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -20,13 +20,13 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 const REPORT_AFTER_FAILURES: u32 = 5;
 
 #[derive(Debug, Default)]
-pub(super) struct Replication {
+pub(super) struct CertificateReplication {
     /// By host name.
-    peers: BTreeMap<String, PeerState>,
+    peers: BTreeMap<String, PeerFetchState>,
 }
 
 #[derive(Debug, Default)]
-struct PeerState {
+struct PeerFetchState {
     is_in_flight: bool,
     /// The fingerprints of certificates that were fetched, and were no better than this host's.
     rejected: BTreeSet<String>,
@@ -40,7 +40,7 @@ struct FetchFailure {
     why: String,
 }
 
-impl Replication {
+impl CertificateReplication {
     /// Returns the names to fetch from a peer now, if any. The fetch then counts as in flight.
     pub(super) fn start_fetch(
         &mut self,
@@ -87,7 +87,7 @@ impl Replication {
         state.failure = Some(FetchFailure { count, retry_at: Instant::now() + RETRY_AFTER, why: format!("{error:#}") });
     }
 
-    pub(super) fn forget_stopped_peers(&mut self, tables: &Tables) {
+    pub(super) fn forget_stopped_peers(&mut self, tables: &ActiveTables) {
         self.peers
             .retain(|host, state| state.is_in_flight || peers::running(tables).any(|peer| peer.host.name == *host));
     }
@@ -104,7 +104,7 @@ impl Replication {
 }
 
 /// Whether a certificate that a peer offers could replace this host's. Only the certificate itself tells for sure.
-pub(super) fn may_be_better(offer: &CertificateState, store: &Store, tables: &Tables) -> bool {
+pub(super) fn may_be_better(offer: &CertificateState, store: &CertificateStore, tables: &ActiveTables) -> bool {
     let Some(own) = store.shared_certificate(&offer.name) else { return true };
     if own.fingerprint == offer.fingerprint {
         return false;

@@ -12,9 +12,9 @@ use overlay_routes::site::CertificateSource;
 pub(super) use self::orders::OrderReport;
 use super::requirements::{MAX_ORDERED, SiteFault};
 use super::store::CertificatesByName;
-use crate::status::{Board, MAX_SHOWN, problem};
-use crate::tables::Tables;
-use crate::tls::certificate::Certificate;
+use crate::status::{MAX_SHOWN, SharedStatus, problem};
+use crate::tables::ActiveTables;
+use crate::tls::certificate::TlsCertificate;
 
 /// The most names from files that are reported in full. Every member stores their state.
 const MAX_REPORTED_FILES: usize = 512;
@@ -28,7 +28,7 @@ const MAX_REPORTED_MISSING: usize = 1024;
 const MAX_NOTES: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Report {
+pub(super) struct CertificateReport {
     certificates: Vec<CertificateState>,
     /// Sites without a certificate or an order.
     missing: Vec<CertificateState>,
@@ -39,13 +39,13 @@ pub(super) struct Report {
     problems: Vec<Problem>,
 }
 
-impl Report {
+impl CertificateReport {
     pub(super) fn add_problems(&mut self, problems: impl IntoIterator<Item = Problem>) {
         self.problems.extend(problems);
     }
 
     /// Adds the fault of a site. `directory` is the place for certificate files.
-    pub(super) fn add_site_fault(&mut self, name: &str, fault: SiteFault, tables: &Tables, directory: &Path) {
+    pub(super) fn add_site_fault(&mut self, name: &str, fault: SiteFault, tables: &ActiveTables, directory: &Path) {
         let directory = directory.display();
         let missing = format!("{name} has no certificate on this host");
 
@@ -155,7 +155,7 @@ impl Report {
         }
     }
 
-    pub(super) fn publish(self, status: &Board, authorities: Option<String>) {
+    pub(super) fn publish(self, status: &SharedStatus, authorities: Option<String>) {
         status.set_problems("certificates", self.problems);
         status.set_problems("wildcards", self.fallbacks);
         status.change_state(|state| {
@@ -174,7 +174,7 @@ impl Report {
     }
 }
 
-fn state(name: &str, source: CertificateSource, certificate: Option<&Certificate>) -> CertificateState {
+fn state(name: &str, source: CertificateSource, certificate: Option<&TlsCertificate>) -> CertificateState {
     CertificateState {
         name: name.to_owned(),
         source: source.name().to_owned(),
@@ -189,16 +189,16 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::tls::certificate::Bundle;
+    use crate::tls::certificate::PemBundle;
 
     #[test]
     fn thousands_of_files_are_listed_or_counted() {
         let key = rcgen::KeyPair::generate().unwrap();
         let signed = rcgen::CertificateParams::new(["a.test".to_owned()]).unwrap().self_signed(&key).unwrap();
-        let certificate = Arc::new(Certificate::new(Bundle::generated("a.test", &signed, &key)).unwrap());
+        let certificate = Arc::new(TlsCertificate::new(PemBundle::generated("a.test", &signed, &key)).unwrap());
         let files = (0..10_000).map(|number| (format!("site-{number}.example.com"), Arc::clone(&certificate)));
 
-        let mut report = Report::default();
+        let mut report = CertificateReport::default();
         report.add_files(&files.collect());
 
         let listed = report.certificates.len() + report.further_files.len();

@@ -12,22 +12,22 @@ use overlay_control::api::Problem;
 
 use super::inner::is_authority;
 use super::ranking;
-use super::store::Store;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::tls::certificate::{Bundle, Certificate};
+use super::store::CertificateStore;
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
-pub(super) struct Shelf {
-    store: &'static Store,
-    active: Storage,
-    spare: Storage,
+pub(super) struct CertificateRepository {
+    store: &'static CertificateStore,
+    active: StateDirectory,
+    spare: StateDirectory,
     /// The names whose files are out of date.
     unsaved: BTreeSet<String>,
     last_error: Option<io::Error>,
 }
 
-impl Shelf {
-    pub(super) fn new(store: &'static Store, storage: &Storage) -> Self {
+impl CertificateRepository {
+    pub(super) fn new(store: &'static CertificateStore, storage: &StateDirectory) -> Self {
         Self {
             store,
             active: storage.subdirectory("shared"),
@@ -39,7 +39,7 @@ impl Shelf {
 
     /// Adds the saved certificates that are missing from the store, or newer than its own.
     pub(super) fn load(&self) {
-        for bundle in [&self.active, &self.spare].into_iter().flat_map(Storage::load_all::<Bundle>) {
+        for bundle in [&self.active, &self.spare].into_iter().flat_map(StateDirectory::load_all::<PemBundle>) {
             let name = bundle.name.clone();
             let mut held = self.store.held(&name);
             let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || is_authority(&name));
@@ -47,7 +47,7 @@ impl Shelf {
                 continue;
             }
 
-            let Ok(saved) = Certificate::new(bundle).map(Arc::new) else { continue };
+            let Ok(saved) = TlsCertificate::new(bundle).map(Arc::new) else { continue };
             match held.iter_mut().find(|own| own.bundle.origin == saved.bundle.origin) {
                 Some(own) if own.valid_ms.start < saved.valid_ms.start => *own = saved,
                 Some(_) => {}
@@ -58,13 +58,13 @@ impl Shelf {
     }
 
     /// Adds a certificate and saves it. It fails only if the bundle cannot be parsed.
-    pub(super) fn install(&mut self, mut bundle: Bundle, tables: &Tables) -> Result<()> {
+    pub(super) fn install(&mut self, mut bundle: PemBundle, tables: &ActiveTables) -> Result<()> {
         bundle.known_to.extend(host_ids(tables).cloned());
         let name = bundle.name.clone();
 
         let mut held = self.store.held(&name);
         held.retain(|own| own.bundle.origin != bundle.origin && !is_authority(&name));
-        held.push(Arc::new(Certificate::new(bundle)?));
+        held.push(Arc::new(TlsCertificate::new(bundle)?));
         held.sort_by(|left, right| ranking::compare_for_serving(right, left, tables));
 
         self.store.set_held(&name, held);
@@ -73,7 +73,7 @@ impl Shelf {
     }
 
     /// Applies the best certificate of each name, and records that new hosts may have the keys.
-    pub(super) fn arrange(&mut self, tables: &Tables) {
+    pub(super) fn arrange(&mut self, tables: &ActiveTables) {
         let names: Vec<String> = self.store.shared.read().keys().cloned().collect();
 
         for name in names {
@@ -101,14 +101,14 @@ impl Shelf {
             !certificates.is_empty()
         });
 
-        let is_useless = |certificate: &&Arc<Certificate>| {
+        let is_useless = |certificate: &&Arc<TlsCertificate>| {
             let name = &certificate.bundle.name;
             now_ms >= certificate.valid_ms.end && !spare.contains_key(name) && !is_needed(name)
         };
         let useless: Vec<_> = self.store.shared.read().values().filter(is_useless).cloned().collect();
         for certificate in useless {
             self.store.shared.write().remove(&certificate.bundle.name);
-            self.active.remove(&Bundle::file_name(&certificate.bundle.name));
+            self.active.remove(&PemBundle::file_name(&certificate.bundle.name));
         }
     }
 
@@ -138,17 +138,17 @@ impl Shelf {
         for other in others {
             self.spare.save(&spare_file(&other.bundle), &other.bundle)?;
         }
-        self.active.save(&Bundle::file_name(name), &best.bundle)?;
+        self.active.save(&PemBundle::file_name(name), &best.bundle)?;
         self.spare.remove(&spare_file(&best.bundle));
         Ok(())
     }
 }
 
-fn spare_file(bundle: &Bundle) -> String {
-    Bundle::file_name(&format!("{} {}", bundle.name, bundle.origin))
+fn spare_file(bundle: &PemBundle) -> String {
+    PemBundle::file_name(&format!("{} {}", bundle.name, bundle.origin))
 }
 
 /// The known ids of the proxy's hosts.
-fn host_ids(tables: &Tables) -> impl Iterator<Item = &String> {
+fn host_ids(tables: &ActiveTables) -> impl Iterator<Item = &String> {
     tables.peers.iter().map(|peer| &peer.id).filter(|id| !id.is_empty())
 }

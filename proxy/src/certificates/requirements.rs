@@ -8,24 +8,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_routes::names::certificate_names;
 use overlay_routes::site::CertificateSource;
 
-use self::orders::Planner;
-use super::backoff::{Backoff, DefinitionsHash};
+use self::orders::OrderPlanner;
+use super::backoff::{DefinitionsHash, OrderBackoff};
 use super::expected::MissingFile;
 use super::inner::{is_authority, local_authorities};
-use super::journal::Stage;
-use super::limits::{Purpose, Share, Subject};
-use super::store::Store;
-use crate::tables::{CompiledSite, Tables};
+use super::journal::OrderStage;
+use super::limits::{DelegationShare, OrderPurpose, OrderSubject};
+use super::store::CertificateStore;
+use crate::tables::{ActiveTables, CompiledSite};
 use crate::tls;
-use crate::tls::certificate::{Expiry, INNER_AUTHORITY};
+use crate::tls::certificate::{ExpiryWarning, INNER_AUTHORITY};
 
 /// The most names with a certificate by ACME. Every member stores their state.
 pub(super) const MAX_ORDERED: usize = 2048;
 
 #[derive(Debug, Default)]
-pub(super) struct Requirements<'a> {
+pub(super) struct CertificateRequirements<'a> {
     /// The names that need a shared certificate.
-    pub(super) shared: BTreeMap<String, Requirement>,
+    pub(super) shared: BTreeMap<String, OrderRequirement>,
     /// The directory of the proxy's authority; empty if it has none.
     pub(super) directory: String,
     /// The names of all certificates that would cover a site. A peer may have ordered any of them.
@@ -39,10 +39,10 @@ pub(super) struct Requirements<'a> {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Requirement {
+pub(super) struct OrderRequirement {
     pub(super) definitions: DefinitionsHash,
     /// Present if only labels ask for the name.
-    pub(super) share: Option<Share>,
+    pub(super) share: Option<DelegationShare>,
     /// The failing wildcard that the name stands in for.
     pub(super) instead_of: Option<String>,
 }
@@ -59,11 +59,11 @@ pub(super) enum SiteFault {
     WildcardTooWide,
     NoFile,
     ExpectedFile(MissingFile),
-    ExpiringFile(Expiry),
+    ExpiringFile(ExpiryWarning),
 }
 
-impl<'a> Requirements<'a> {
-    pub(super) fn of(tables: &'a Tables, store: &Store, backoff: &Backoff, now_ms: u64) -> Self {
+impl<'a> CertificateRequirements<'a> {
+    pub(super) fn of(tables: &'a ActiveTables, store: &CertificateStore, backoff: &OrderBackoff, now_ms: u64) -> Self {
         let mut by_acme = Vec::new();
         let mut requirements = Self::default();
 
@@ -89,46 +89,46 @@ impl<'a> Requirements<'a> {
 
         // Clients can install it before the first site.
         if !tables.settings.local_domains.is_empty() {
-            requirements.shared.insert(INNER_AUTHORITY.to_owned(), Requirement::default());
+            requirements.shared.insert(INNER_AUTHORITY.to_owned(), OrderRequirement::default());
         }
         // Only the inner authority tells whether the old form is in use.
         if store.shared_certificate(INNER_AUTHORITY).is_some() && !store.has_old_local_authority.load(Relaxed) {
             requirements
                 .shared
-                .extend(local_authorities(tables).into_iter().map(|name| (name, Requirement::default())));
+                .extend(local_authorities(tables).into_iter().map(|name| (name, OrderRequirement::default())));
         }
 
         if let Some(acme) = &tables.settings.acme {
             requirements.directory = acme.directory.0.to_string();
-            Planner::new(acme, tables, store, backoff).plan(by_acme, &mut requirements);
+            OrderPlanner::new(acme, tables, store, backoff).plan(by_acme, &mut requirements);
         }
         requirements
     }
 
     /// Describes the next order for a name.
-    pub(super) fn subject(&self, name: &str, store: &Store) -> Subject {
+    pub(super) fn subject(&self, name: &str, store: &CertificateStore) -> OrderSubject {
         let directory = if is_authority(name) { "" } else { &self.directory };
         let current = store.issued_by(name, directory);
 
         let purpose = match store.journal.lock().unfinished(name, directory, current.as_deref()) {
-            Some(order) if order.stage != Stage::Placed => Purpose::Collection,
-            _ if current.is_some() => Purpose::Renewal,
-            _ => Purpose::FirstCertificate,
+            Some(order) if order.stage != OrderStage::Placed => OrderPurpose::Collection,
+            _ if current.is_some() => OrderPurpose::Renewal,
+            _ => OrderPurpose::FirstCertificate,
         };
         let share = self.shared.get(name).and_then(|requirement| requirement.share.clone());
-        Subject { directory: directory.to_owned(), name: name.to_owned(), purpose, share }
+        OrderSubject { directory: directory.to_owned(), name: name.to_owned(), purpose, share }
     }
 
-    fn require_inner_authority(&mut self, site: &CompiledSite, tables: &Tables) -> Result<(), SiteFault> {
+    fn require_inner_authority(&mut self, site: &CompiledSite, tables: &ActiveTables) -> Result<(), SiteFault> {
         if !tables.signs(site) {
             return Err(SiteFault::OutsideInnerDomain);
         }
 
-        self.shared.insert(INNER_AUTHORITY.to_owned(), Requirement::default());
+        self.shared.insert(INNER_AUTHORITY.to_owned(), OrderRequirement::default());
         Ok(())
     }
 
-    fn add_served(&mut self, site: &str, store: &Store, tables: &Tables) {
+    fn add_served(&mut self, site: &str, store: &CertificateStore, tables: &ActiveTables) {
         self.covering.extend(certificate_names(site));
 
         match store.acme_certificate(site, tables) {
@@ -145,7 +145,12 @@ fn has_invalid_client_ca(site: &CompiledSite, now_ms: u64) -> bool {
     authorities.0.iter().any(|der| !tls::is_current(der, now_ms / 1000))
 }
 
-fn check_file(site: &CompiledSite, tables: &Tables, store: &Store, now_ms: u64) -> Result<(), SiteFault> {
+fn check_file(
+    site: &CompiledSite,
+    tables: &ActiveTables,
+    store: &CertificateStore,
+    now_ms: u64,
+) -> Result<(), SiteFault> {
     let Some(certificate) = store.file_certificate(&site.name) else {
         let reason = store.expected.load().reason(site, &site.name, tables);
         return Err(reason.map_or(SiteFault::NoFile, SiteFault::ExpectedFile));

@@ -6,23 +6,23 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::acme::AcmeClient;
-use super::backoff::{Backoff, Circumstances, Fallback};
-use super::error::{ErrorKind, Extent, OrderError};
+use super::backoff::{OrderBackoff, OrderInputs, WildcardFallback};
+use super::error::{ErrorKind, OrderError, WaitScope};
 use super::inner::is_authority;
-use super::journal::{SavedOrder, Stage};
-use super::limits::{Limit, Purpose, Subject, WEEK_MS};
-use super::order::{Issuer, Order, OrderOutcome};
-use super::pacing::Pacing;
+use super::journal::{OrderStage, SavedOrder};
+use super::limits::{OrderLimit, OrderPurpose, OrderSubject, WEEK_MS};
+use super::order::{CertificateOrder, OrderIssuer, OrderOutcome};
+use super::pacing::OrderPacing;
 use super::public_pki::without_wildcard;
-use super::remote::Remote;
-use super::renewal::{Renewal, RenewalInfo, RenewalState};
-use super::repository::Shelf;
-use super::requirements::{Requirement, Requirements};
-use super::store::Store;
+use super::remote::RemoteAccess;
+use super::renewal::{RenewalInfo, RenewalState, RenewalTimers};
+use super::repository::CertificateRepository;
+use super::requirements::{CertificateRequirements, OrderRequirement};
+use super::store::CertificateStore;
 use crate::clock::unix_ms;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::tls::certificate::Certificate;
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::TlsCertificate;
 
 /// With this many jobs in flight, nothing more is asked of an authority.
 const MAX_JOBS: usize = 4;
@@ -35,41 +35,41 @@ const AUTHORIZATION_LIFETIME_MS: u64 = 30 * 86_400_000;
 /// The least delay after a failed deactivation. It grows with the order's age.
 const MIN_DEACTIVATION_DELAY_MS: u64 = 5000;
 
-pub(super) struct Scheduler<R: Remote> {
+pub(super) struct OrderScheduler<R: RemoteAccess> {
     remote: Arc<R>,
-    store: &'static Store,
-    storage: Storage,
+    store: &'static CertificateStore,
+    storage: StateDirectory,
     /// By directory: the proxy's authority, and former ones that still have orders.
     clients: BTreeMap<String, Arc<AcmeClient<R>>>,
     /// One for each name that needs a shared certificate, or still has a job in flight.
-    renewals: BTreeMap<String, Renewal>,
-    pub(super) backoff: Backoff,
-    pacing: Pacing,
+    renewals: BTreeMap<String, RenewalTimers>,
+    pub(super) backoff: OrderBackoff,
+    pacing: OrderPacing,
     /// By domain. A wildcard and its apex take turns, because they share a record, and perhaps an authorization.
-    running: BTreeMap<String, Running>,
+    running: BTreeMap<String, RunningJob>,
     jobs: JoinSet<FinishedJob>,
 }
 
-enum Running {
-    Order { subject: Subject, requirement: Requirement, inputs: Box<Circumstances> },
+enum RunningJob {
+    Order { subject: OrderSubject, requirement: OrderRequirement, inputs: Box<OrderInputs> },
     Deactivation,
 }
 
 pub(super) enum FinishedJob {
     Order { name: String, result: Result<OrderOutcome, OrderError> },
     Deactivation { order: SavedOrder, result: Result<(), OrderError> },
-    RenewalInfo { certificate: Arc<Certificate>, result: Result<RenewalInfo, OrderError> },
+    RenewalInfo { certificate: Arc<TlsCertificate>, result: Result<RenewalInfo, OrderError> },
 }
 
-impl<R: Remote> Scheduler<R> {
-    pub(super) fn new(remote: Arc<R>, store: &'static Store, storage: Storage) -> Self {
+impl<R: RemoteAccess> OrderScheduler<R> {
+    pub(super) fn new(remote: Arc<R>, store: &'static CertificateStore, storage: StateDirectory) -> Self {
         Self {
             remote,
             store,
             clients: BTreeMap::new(),
             renewals: BTreeMap::new(),
-            backoff: Backoff::load(storage.clone()),
-            pacing: Pacing::new(),
+            backoff: OrderBackoff::load(storage.clone()),
+            pacing: OrderPacing::new(),
             running: BTreeMap::new(),
             jobs: JoinSet::new(),
             storage,
@@ -77,7 +77,7 @@ impl<R: Remote> Scheduler<R> {
     }
 
     /// Catches up with the definitions and the credentials.
-    pub(super) fn update(&mut self, requirements: &Requirements<'_>, tables: &Tables) {
+    pub(super) fn update(&mut self, requirements: &CertificateRequirements<'_>, tables: &ActiveTables) {
         let directory = &requirements.directory;
         let journal = &self.store.journal;
 
@@ -100,13 +100,13 @@ impl<R: Remote> Scheduler<R> {
         let credentials = self.remote.credentials_revision();
         let inputs = |name: &str| {
             let definitions = requirements.shared.get(name)?.definitions;
-            Some(Circumstances { definitions, directory: directory.clone(), credentials })
+            Some(OrderInputs { definitions, directory: directory.clone(), credentials })
         };
         self.backoff.update(inputs, unix_ms());
     }
 
     /// Starts the orders that are due, the most urgent first, and then asks when the others will be.
-    pub(super) fn start_orders(&mut self, requirements: &Requirements<'_>, tables: &Arc<Tables>) {
+    pub(super) fn start_orders(&mut self, requirements: &CertificateRequirements<'_>, tables: &Arc<ActiveTables>) {
         let mut due = Vec::new();
         let mut current = Vec::new();
 
@@ -146,7 +146,7 @@ impl<R: Remote> Scheduler<R> {
         self.renewals.iter().filter(|(_, renewal)| renewal.is_overdue()).map(|(name, _)| name.as_str()).collect()
     }
 
-    fn may_start(&self, subject: &Subject, requirement: &Requirement) -> bool {
+    fn may_start(&self, subject: &OrderSubject, requirement: &OrderRequirement) -> bool {
         if self.jobs.len() >= MAX_JOBS || self.running.contains_key(without_wildcard(&subject.name)) {
             return false;
         }
@@ -157,7 +157,7 @@ impl<R: Remote> Scheduler<R> {
         }
 
         if let Some(wildcard) = &requirement.instead_of
-            && subject.purpose == Purpose::FirstCertificate
+            && subject.purpose == OrderPurpose::FirstCertificate
             && !self.may_substitute_for(wildcard)
         {
             return false;
@@ -165,38 +165,38 @@ impl<R: Remote> Scheduler<R> {
 
         let can_prove =
             self.clients.get(&subject.directory).is_none_or(|client| self.remote.can_order(&client.settings));
-        (can_prove || subject.purpose == Purpose::Collection)
+        (can_prove || subject.purpose == OrderPurpose::Collection)
             && self.backoff.allows_order(&subject.name, unix_ms())
             && self.store.limits.lock().blocking_limit(subject).is_none()
     }
 
     /// Whether one more name below a failing wildcard may get a certificate of its own.
     fn may_substitute_for(&self, wildcard: &str) -> bool {
-        let is_related = |(subject, requirement): (&Subject, &Requirement)| {
+        let is_related = |(subject, requirement): (&OrderSubject, &OrderRequirement)| {
             subject.name == wildcard || requirement.instead_of.as_deref() == Some(wildcard)
         };
 
         match self.backoff.fallback(wildcard) {
-            Fallback::Off | Fallback::Rechecking => false,
-            Fallback::Probing => !self.running_orders().any(is_related) && self.backoff.allows_probe(wildcard),
-            Fallback::On => true,
+            WildcardFallback::Off | WildcardFallback::Rechecking => false,
+            WildcardFallback::Probing => !self.running_orders().any(is_related) && self.backoff.allows_probe(wildcard),
+            WildcardFallback::On => true,
         }
     }
 
-    fn running_orders(&self) -> impl Iterator<Item = (&Subject, &Requirement)> {
+    fn running_orders(&self) -> impl Iterator<Item = (&OrderSubject, &OrderRequirement)> {
         self.running.values().filter_map(|running| match running {
-            Running::Order { subject, requirement, .. } => Some((subject, requirement)),
-            Running::Deactivation => None,
+            RunningJob::Order { subject, requirement, .. } => Some((subject, requirement)),
+            RunningJob::Deactivation => None,
         })
     }
 
-    fn start_order(&mut self, subject: Subject, requirement: Requirement, tables: Arc<Tables>) {
+    fn start_order(&mut self, subject: OrderSubject, requirement: OrderRequirement, tables: Arc<ActiveTables>) {
         let name = subject.name.clone();
         let issuer = match self.clients.get(&subject.directory) {
-            Some(client) if !is_authority(&name) => Issuer::Acme(Arc::clone(client)),
-            _ => Issuer::SelfSigned,
+            Some(client) if !is_authority(&name) => OrderIssuer::Acme(Arc::clone(client)),
+            _ => OrderIssuer::SelfSigned,
         };
-        let inputs = Circumstances {
+        let inputs = OrderInputs {
             definitions: requirement.definitions,
             directory: subject.directory.clone(),
             credentials: self.remote.credentials_revision(),
@@ -204,14 +204,14 @@ impl<R: Remote> Scheduler<R> {
 
         self.renewals.entry(name.clone()).or_default().start();
         self.store.ordering.lock().insert(name.clone());
-        let running = Running::Order { subject: subject.clone(), requirement, inputs: Box::new(inputs) };
+        let running = RunningJob::Order { subject: subject.clone(), requirement, inputs: Box::new(inputs) };
         self.running.insert(without_wildcard(&name).to_owned(), running);
 
-        let order = Order { subject, issuer, store: self.store, remote: Arc::clone(&self.remote), tables };
+        let order = CertificateOrder { subject, issuer, store: self.store, remote: Arc::clone(&self.remote), tables };
         self.jobs.spawn(async move { FinishedJob::Order { name, result: order.run().await } });
     }
 
-    fn request_renewal_info(&mut self, certificate: Arc<Certificate>) {
+    fn request_renewal_info(&mut self, certificate: Arc<TlsCertificate>) {
         let Some(client) = self.idle_client(&certificate.bundle.origin) else { return };
         let Some(renewal) = self.renewals.get_mut(&certificate.bundle.name) else { return };
 
@@ -231,7 +231,7 @@ impl<R: Remote> Scheduler<R> {
     }
 
     /// Closes the orders that are no longer needed, and deactivates their authorizations.
-    pub(super) fn clean_up(&mut self, repository: &Shelf) {
+    pub(super) fn clean_up(&mut self, repository: &CertificateRepository) {
         let orders: Vec<SavedOrder> = self.store.journal.lock().all().cloned().collect();
 
         for order in orders {
@@ -245,8 +245,10 @@ impl<R: Remote> Scheduler<R> {
 
             match order.stage {
                 _ if age_ms >= AUTHORIZATION_LIFETIME_MS => self.store.journal.lock().remove(&order),
-                Stage::Closed { deactivate_at_ms } if unix_ms() >= deactivate_at_ms => self.start_deactivation(order),
-                Stage::Placed | Stage::Finalizing { .. } if is_done || age_ms >= ORDER_LIFETIME_MS => {
+                OrderStage::Closed { deactivate_at_ms } if unix_ms() >= deactivate_at_ms => {
+                    self.start_deactivation(order)
+                }
+                OrderStage::Placed | OrderStage::Finalizing { .. } if is_done || age_ms >= ORDER_LIFETIME_MS => {
                     self.store.journal.lock().close(order);
                 }
                 _ => {}
@@ -265,7 +267,7 @@ impl<R: Remote> Scheduler<R> {
             return;
         }
 
-        self.running.insert(domain.to_owned(), Running::Deactivation);
+        self.running.insert(domain.to_owned(), RunningJob::Deactivation);
         self.jobs.spawn(async move {
             let result = client.deactivate(&order).await;
             FinishedJob::Deactivation { order, result }
@@ -277,7 +279,7 @@ impl<R: Remote> Scheduler<R> {
         self.jobs.join_next().await?.ok()
     }
 
-    pub(super) fn finish(&mut self, job: FinishedJob, repository: &mut Shelf, tables: &Tables) {
+    pub(super) fn finish(&mut self, job: FinishedJob, repository: &mut CertificateRepository, tables: &ActiveTables) {
         match job {
             FinishedJob::Order { name, result } => self.finish_order(name, result, repository, tables),
             FinishedJob::Deactivation { order, result } => self.finish_deactivation(order, result),
@@ -293,11 +295,11 @@ impl<R: Remote> Scheduler<R> {
         &mut self,
         name: String,
         result: Result<OrderOutcome, OrderError>,
-        repository: &mut Shelf,
-        tables: &Tables,
+        repository: &mut CertificateRepository,
+        tables: &ActiveTables,
     ) {
         let running = self.running.remove(without_wildcard(&name));
-        let Some(Running::Order { subject, requirement, inputs }) = running else { return };
+        let Some(RunningJob::Order { subject, requirement, inputs }) = running else { return };
 
         let result = match result {
             Ok(OrderOutcome::Obtained(bundle)) => {
@@ -334,11 +336,11 @@ impl<R: Remote> Scheduler<R> {
             return self.store.journal.lock().remove(&order);
         }
 
-        if why.wait.is_some_and(|wait| wait.scope == Extent::All) {
-            self.store.limits.lock().extend(Limit::after(&why, &order.directory, &order.name));
+        if why.wait.is_some_and(|wait| wait.scope == WaitScope::All) {
+            self.store.limits.lock().extend(OrderLimit::after(&why, &order.directory, &order.name));
         }
         let delay_ms = (unix_ms().saturating_sub(order.placed_ms) / 2).max(MIN_DEACTIVATION_DELAY_MS);
         let deactivate_at_ms = why.wait.map_or(0, |wait| wait.until_ms).max(unix_ms() + delay_ms);
-        self.store.journal.lock().insert(SavedOrder { stage: Stage::Closed { deactivate_at_ms }, ..order });
+        self.store.journal.lock().insert(SavedOrder { stage: OrderStage::Closed { deactivate_at_ms }, ..order });
     }
 }

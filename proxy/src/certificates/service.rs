@@ -15,41 +15,47 @@ use tokio::net::TcpListener;
 use super::challenges::ChallengeResponse;
 use super::dns::{DnsError, DnsSolver, TxtRecord};
 use super::error::{ErrorKind, OrderError};
-use super::manager::Manager;
+use super::manager::CertificateManager;
 use super::peers::{PeerChannel, PeerRequest, PeerResponse};
-use super::remote::{Published, Remote};
-use super::store::Store;
-use crate::status::Board;
-use crate::storage::Storage;
-use crate::tables::Tables;
-use crate::upstream::{Fetcher, Trust};
+use super::remote::{PublishedRecord, RemoteAccess};
+use super::store::CertificateStore;
+use crate::status::SharedStatus;
+use crate::storage::StateDirectory;
+use crate::tables::ActiveTables;
+use crate::upstream::{FetchTrust, HttpFetcher};
 
 /// The parts of the proxy that the service uses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Parts {
-    pub(crate) store: &'static Store,
-    pub(crate) tables: &'static ArcSwap<Tables>,
-    pub(crate) fetcher: &'static Fetcher,
-    pub(crate) status: &'static Board,
+pub(crate) struct ServiceDependencies {
+    pub(crate) store: &'static CertificateStore,
+    pub(crate) tables: &'static ArcSwap<ActiveTables>,
+    pub(crate) fetcher: &'static HttpFetcher,
+    pub(crate) status: &'static SharedStatus,
 }
 
 /// All background work on certificates.
 pub(crate) struct CertificateService {
-    dependencies: Parts,
+    dependencies: ServiceDependencies,
     channel: Arc<PeerChannel>,
     solver: Arc<DnsSolver>,
-    manager: Manager<Network>,
+    manager: CertificateManager<RealNetwork>,
 }
 
 impl CertificateService {
     /// Loads the saved certificates and those in `directory`, so that they are active before the first connection.
-    pub(crate) fn open(dependencies: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
+    pub(crate) fn open(dependencies: ServiceDependencies, storage: StateDirectory, directory: PathBuf) -> Result<Self> {
         let channel = Arc::new(PeerChannel::open(&storage)?);
         let solver = Arc::new(DnsSolver::open(&directory, &storage, dependencies.fetcher));
         let network =
-            Network { channel: Arc::clone(&channel), fetcher: dependencies.fetcher, solver: Arc::clone(&solver) };
-        let manager =
-            Manager::open(network, dependencies.store, dependencies.tables, dependencies.status, storage, directory);
+            RealNetwork { channel: Arc::clone(&channel), fetcher: dependencies.fetcher, solver: Arc::clone(&solver) };
+        let manager = CertificateManager::open(
+            network,
+            dependencies.store,
+            dependencies.tables,
+            dependencies.status,
+            storage,
+            directory,
+        );
 
         Ok(Self { dependencies, channel, solver, manager })
     }
@@ -62,13 +68,13 @@ impl CertificateService {
     }
 }
 
-struct Network {
+struct RealNetwork {
     channel: Arc<PeerChannel>,
-    fetcher: &'static Fetcher,
+    fetcher: &'static HttpFetcher,
     solver: Arc<DnsSolver>,
 }
 
-impl Remote for Network {
+impl RemoteAccess for RealNetwork {
     type TxtRecord = TxtRecord;
 
     fn fingerprint(&self) -> &str {
@@ -80,14 +86,14 @@ impl Remote for Network {
     }
 
     async fn call_authority(&self, settings: &AcmeSettings, request: Request<Bytes>) -> Result<Response<Bytes>> {
-        self.fetcher.fetch(request, &Trust::new(settings.ca.as_ref(), None)).await
+        self.fetcher.fetch(request, &FetchTrust::new(settings.ca.as_ref(), None)).await
     }
 
     async fn publish_record(
         &self,
         settings: &AcmeSettings,
         response: &ChallengeResponse,
-    ) -> Result<Published<TxtRecord>, OrderError> {
+    ) -> Result<PublishedRecord<TxtRecord>, OrderError> {
         Ok(self.solver.present(settings, &response.name, &response.key_authorization).await?)
     }
 

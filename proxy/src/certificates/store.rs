@@ -11,45 +11,45 @@ use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{AvailableSources, CertificateSource};
 use parking_lot::{Mutex, RwLock};
 
-use super::challenges::Challenges;
+use super::challenges::PendingChallenges;
 use super::expected::ExpectedFiles;
-use super::journal::Journal;
-use super::limits::Limits;
+use super::journal::OrderJournal;
+use super::limits::OrderLimits;
 use super::{inner, ranking};
 use crate::clock::unix_ms;
-use crate::tables::{CompiledSite, Tables};
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tables::{ActiveTables, CompiledSite};
+use crate::tls::certificate::{INNER_AUTHORITY, TlsCertificate};
 
 /// The name under which the file `default` is kept. It serves clients that name no server, and sites named `*`.
 pub(super) const DEFAULT: &str = "*";
 
-pub(super) type CertificatesByName = BTreeMap<String, Arc<Certificate>>;
+pub(super) type CertificatesByName = BTreeMap<String, Arc<TlsCertificate>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Store {
+pub(crate) struct CertificateStore {
     /// The certificates from files, under each name that they cover.
     pub(super) files: ArcSwap<CertificatesByName>,
     pub(super) expected: ArcSwap<ExpectedFiles>,
     /// The certificates that the hosts share: one for each name that is ordered by ACME, and the proxy's own authorities.
     pub(super) shared: RwLock<CertificatesByName>,
     /// Further certificates for those names, from other directories.
-    pub(super) spare: RwLock<BTreeMap<String, Vec<Arc<Certificate>>>>,
-    pub(super) journal: Mutex<Journal>,
-    pub(super) limits: Mutex<Limits>,
+    pub(super) spare: RwLock<BTreeMap<String, Vec<Arc<TlsCertificate>>>>,
+    pub(super) journal: Mutex<OrderJournal>,
+    pub(super) limits: Mutex<OrderLimits>,
     /// The sites that have spoken plain HTTP, and have had no certificate since.
     pub(super) plain: ArcSwap<BTreeSet<String>>,
     /// The names for which this host has an order in flight.
     pub(crate) ordering: Mutex<BTreeSet<String>>,
-    pub(crate) challenges: Challenges,
+    pub(crate) challenges: PendingChallenges,
     /// Whether the inner authority's key signs the local names too, as in 0.5.0.
     pub(super) has_old_local_authority: AtomicBool,
     /// The certificates that this host has issued for inner sites.
     inner: Mutex<CertificatesByName>,
 }
 
-impl Store {
+impl CertificateStore {
     /// The source of a site's certificate for one of its hosts.
-    pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &Tables) -> CertificateSource {
+    pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &ActiveTables) -> CertificateSource {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
         let available =
@@ -64,12 +64,12 @@ impl Store {
     }
 
     /// Whether a site's clients are meant to use TLS.
-    pub(crate) fn expects_tls(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
+    pub(crate) fn expects_tls(&self, site: &CompiledSite, host: &str, tables: &ActiveTables) -> bool {
         self.source(site, host, tables) != CertificateSource::None && !self.stays_plain(site, host, tables)
     }
 
     /// Whether a site that spoke plain HTTP before ACME goes on doing so, because it has no certificate yet.
-    pub(super) fn stays_plain(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
+    pub(super) fn stays_plain(&self, site: &CompiledSite, host: &str, tables: &ActiveTables) -> bool {
         let needs_tls = site.authenticates || site.site.settings.needs_tls();
         let awaits_acme =
             site.site.settings.certificate.is_none() && self.source(site, host, tables) == CertificateSource::Acme;
@@ -83,7 +83,12 @@ impl Store {
     }
 
     /// The certificate for a server name, which is empty if the client has sent none.
-    pub(crate) fn pick(&self, site: Option<&CompiledSite>, name: &str, tables: &Tables) -> Option<Arc<Certificate>> {
+    pub(crate) fn pick(
+        &self,
+        site: Option<&CompiledSite>,
+        name: &str,
+        tables: &ActiveTables,
+    ) -> Option<Arc<TlsCertificate>> {
         let file_or_default = || self.file_certificate(name).or_else(|| self.file_certificate(DEFAULT));
         let Some(site) = site else {
             return self.file_certificate(name).or_else(|| self.acme_wildcard(name)).or_else(file_or_default);
@@ -100,7 +105,7 @@ impl Store {
     }
 
     /// The file that covers a host name. A valid certificate is preferred, and then the exact name to a wildcard.
-    pub(super) fn file_certificate(&self, host: &str) -> Option<Arc<Certificate>> {
+    pub(super) fn file_certificate(&self, host: &str) -> Option<Arc<TlsCertificate>> {
         let files = self.files.load();
         if files.is_empty() {
             return None;
@@ -110,41 +115,41 @@ impl Store {
         covering.min_by_key(|certificate| !certificate.valid_ms.contains(&unix_ms())).cloned()
     }
 
-    pub(super) fn shared_certificate(&self, name: &str) -> Option<Arc<Certificate>> {
+    pub(super) fn shared_certificate(&self, name: &str) -> Option<Arc<TlsCertificate>> {
         self.shared.read().get(name).cloned()
     }
 
     /// The better of a site's own certificate and the wildcard that covers it.
-    pub(super) fn acme_certificate(&self, site: &str, tables: &Tables) -> Option<Arc<Certificate>> {
+    pub(super) fn acme_certificate(&self, site: &str, tables: &ActiveTables) -> Option<Arc<TlsCertificate>> {
         let covering = certificate_names(site).filter_map(|name| self.shared_certificate(&name));
         covering.max_by(|left, right| ranking::compare_for_serving(left, right, tables))
     }
 
     /// The valid wildcard that covers a name without a site. A certificate for that very name would show that it has had one.
-    fn acme_wildcard(&self, name: &str) -> Option<Arc<Certificate>> {
+    fn acme_wildcard(&self, name: &str) -> Option<Arc<TlsCertificate>> {
         let wildcard = certificate_names(name).find(|covering| covering.starts_with("*."))?;
         self.shared_certificate(&wildcard).filter(|certificate| certificate.valid_ms.contains(&unix_ms()))
     }
 
     /// All shared certificates of a name, beginning with the active one.
-    pub(super) fn held(&self, name: &str) -> Vec<Arc<Certificate>> {
+    pub(super) fn held(&self, name: &str) -> Vec<Arc<TlsCertificate>> {
         let spare = self.spare.read().get(name).cloned().unwrap_or_default();
         self.shared_certificate(name).into_iter().chain(spare).collect()
     }
 
     /// Applies the first of a name's certificates, and keeps the others as spares.
-    pub(super) fn set_held(&self, name: &str, certificates: Vec<Arc<Certificate>>) {
+    pub(super) fn set_held(&self, name: &str, certificates: Vec<Arc<TlsCertificate>>) {
         let mut certificates = certificates.into_iter();
         self.shared.write().extend(certificates.next().map(|best| (name.to_owned(), best)));
         self.spare.write().insert(name.to_owned(), certificates.collect());
     }
 
-    pub(super) fn issued_by(&self, name: &str, origin: &str) -> Option<Arc<Certificate>> {
+    pub(super) fn issued_by(&self, name: &str, origin: &str) -> Option<Arc<TlsCertificate>> {
         self.held(name).into_iter().find(|certificate| certificate.bundle.origin == origin)
     }
 
     /// Whether a peer's certificate is worth keeping.
-    pub(super) fn is_improved_by(&self, theirs: &Certificate, tables: &Tables) -> bool {
+    pub(super) fn is_improved_by(&self, theirs: &TlsCertificate, tables: &ActiveTables) -> bool {
         let name = &theirs.bundle.name;
 
         // It would be removed at once as an expired spare, and then fetched again.
@@ -153,15 +158,16 @@ impl Store {
     }
 
     /// The certificate of an inner or a local site. It is issued on first use, and again after half of its lifetime.
-    fn inner_certificate(&self, name: &str, local_authority: Option<String>) -> Option<Arc<Certificate>> {
+    fn inner_certificate(&self, name: &str, local_authority: Option<String>) -> Option<Arc<TlsCertificate>> {
         let is_local = local_authority.is_some();
         let signer = local_authority.filter(|_| !self.has_old_local_authority.load(Relaxed));
         let authority = self.shared_certificate(signer.as_deref().unwrap_or(INNER_AUTHORITY))?;
         // The clock may have been set back since it was issued.
-        let is_fresh =
-            |certificate: &Certificate| (certificate.valid_ms.start..certificate.after_sixths(3)).contains(&unix_ms());
+        let is_fresh = |certificate: &TlsCertificate| {
+            (certificate.valid_ms.start..certificate.after_sixths(3)).contains(&unix_ms())
+        };
         let is_current =
-            |certificate: &Certificate| certificate.bundle.origin == authority.fingerprint && is_fresh(certificate);
+            |certificate: &TlsCertificate| certificate.bundle.origin == authority.fingerprint && is_fresh(certificate);
 
         let mut issued = self.inner.lock();
         let key = if is_local { format!("local {name}") } else { name.to_owned() };

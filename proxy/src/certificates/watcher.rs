@@ -45,8 +45,8 @@ impl FileVersion {
 
 /// A change may lead links elsewhere, so a watcher must be replaced once it has reported one.
 #[derive(Debug)]
-pub(super) struct Watcher {
-    notifications: Result<Notifications, Errno>,
+pub(super) struct DirectoryWatcher {
+    notifications: Result<InotifyWatches, Errno>,
     /// The paths that inotify covers. The first is checked next.
     watched: VecDeque<KnownPath>,
     /// The paths that every check compares: the directory itself, and those that inotify has refused.
@@ -60,11 +60,11 @@ struct KnownPath {
     version: Option<FileVersion>,
 }
 
-impl Watcher {
+impl DirectoryWatcher {
     /// Watches the list of a directory's entries. The directory need not exist.
     pub(super) fn new(directory: &Path) -> Self {
         Self {
-            notifications: Notifications::open(directory),
+            notifications: InotifyWatches::open(directory),
             watched: VecDeque::new(),
             polled: vec![KnownPath::new(directory)],
             last_refusal: None,
@@ -94,7 +94,7 @@ impl Watcher {
 
     /// Returns whether anything may have changed.
     pub(super) fn check(&mut self) -> bool {
-        if self.notifications.as_ref().is_ok_and(Notifications::take_change) {
+        if self.notifications.as_ref().is_ok_and(InotifyWatches::take_change) {
             return true;
         }
 
@@ -118,7 +118,7 @@ impl KnownPath {
 type WatchDescriptor = i32;
 
 #[derive(Debug)]
-struct Notifications {
+struct InotifyWatches {
     inotify: OwnedFd,
     /// The directory in which every name matters.
     root: WatchDescriptor,
@@ -126,7 +126,7 @@ struct Notifications {
     names: HashMap<WatchDescriptor, HashSet<OsString>>,
 }
 
-impl Notifications {
+impl InotifyWatches {
     fn open(directory: &Path) -> Result<Self, Errno> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let root = watch_directory(&inotify, directory)?;

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routes::Reason;
 
-use super::Clients;
-use super::fairness::{Allocation, Ranking};
-use super::overload::Limit;
+use super::ClientLimiter;
+use super::fairness::{Allocation, EvictionRanking};
+use super::overload::OverloadLimit;
 use super::permits::RequestPermit;
 use crate::clock::now_ms;
 
@@ -43,7 +43,7 @@ impl Drop for DiskShare {
 }
 
 /// Requests that were ended already do not count, because their files are about to go.
-fn free_space(clients: &Clients) {
+fn free_space(clients: &ClientLimiter) {
     let mut allocations = Vec::new();
     for request in clients.requests_in_flight().iter().filter(|request| !request.evicted.is_raised()) {
         let mut allocation = Allocation::from(request);
@@ -52,8 +52,10 @@ fn free_space(clients: &Clients) {
     }
 
     let mut total_bytes: u64 = allocations.iter().map(|allocation| allocation.size as u64).sum();
-    let mut ranking = Ranking::new(allocations.into_iter(), now_ms());
-    clients.incidents.note(Limit::Disk, || ranking.largest_users(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
+    let mut ranking = EvictionRanking::new(allocations.into_iter(), now_ms());
+    clients
+        .incidents
+        .note(OverloadLimit::Disk, || ranking.largest_users(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
     while total_bytes > DISK_BUDGET_BYTES
         && let Some(freed_bytes) = ranking.evict_above(0)
     {
@@ -70,7 +72,7 @@ mod tests {
 
     #[tokio::test]
     async fn largest_user_of_a_full_disk_gives_way() {
-        let clients: &'static Clients = Box::leak(Box::default());
+        let clients: &'static ClientLimiter = Box::leak(Box::default());
         let limits = ProxyDefinition::parse(r#"{"hosts": "pod"}"#).unwrap();
         let share = |client: u8| {
             let connection = clients.accept([192, 0, 2, client].into(), &limits).unwrap();

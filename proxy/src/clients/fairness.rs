@@ -25,7 +25,7 @@ const MAX_NAMED: usize = 8;
 pub(super) struct Allocation {
     owner: AllocationOwner,
     client: ClientId,
-    group: Option<Group>,
+    group: Option<ClientGroup>,
     active_ms: u64,
     /// 1, or its bytes if the resource is memory.
     pub(super) size: usize,
@@ -39,7 +39,7 @@ enum AllocationOwner {
 
 /// Many small clients that can crowd out the rest together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Group {
+enum ClientGroup {
     /// The clients of the mesh that are not in the cluster.
     Outsiders,
     /// The clients of one site, whose instances may hang.
@@ -49,7 +49,7 @@ enum Group {
 impl From<&Arc<ConnectionPermit>> for Allocation {
     fn from(permit: &Arc<ConnectionPermit>) -> Self {
         let client = permit.client();
-        let group = client.is_outsider().then_some(Group::Outsiders);
+        let group = client.is_outsider().then_some(ClientGroup::Outsiders);
         let owner = AllocationOwner::Connection(Arc::downgrade(permit));
 
         // A proxy in front carries many clients, so it never counts as a large user.
@@ -61,7 +61,8 @@ impl From<&Arc<ConnectionPermit>> for Allocation {
 impl From<&Arc<RequestPermit>> for Allocation {
     fn from(permit: &Arc<RequestPermit>) -> Self {
         let client = permit.client();
-        let group = if client.is_outsider() { Group::Outsiders } else { Group::Site(permit.site_id.load(Relaxed)) };
+        let group =
+            if client.is_outsider() { ClientGroup::Outsiders } else { ClientGroup::Site(permit.site_id.load(Relaxed)) };
         let owner = AllocationOwner::Request(Arc::downgrade(permit));
         Self { owner, client, group: Some(group), active_ms: permit.active_ms.load(Relaxed), size: 1 }
     }
@@ -113,9 +114,9 @@ impl Allocation {
 
 /// The users of one resource. In each of its lists, the last allocation gives way first.
 #[derive(Debug, Default)]
-pub(super) struct Ranking {
+pub(super) struct EvictionRanking {
     made_ms: u64,
-    shares: HashMap<IpAddr, Share>,
+    shares: HashMap<IpAddr, ClientShare>,
     by_size: BTreeSet<(usize, IpAddr)>,
     idle: Vec<Allocation>,
     /// The allocations by which one group exceeds half of the capacity.
@@ -124,12 +125,12 @@ pub(super) struct Ranking {
 
 /// One client's allocations.
 #[derive(Debug, Default)]
-struct Share {
+struct ClientShare {
     size: usize,
     allocations: Vec<Allocation>,
 }
 
-impl Ranking {
+impl EvictionRanking {
     pub(super) fn new(allocations: impl Iterator<Item = Allocation>, now_ms: u64) -> Self {
         let mut allocations: Vec<Allocation> = allocations.filter(Allocation::is_held).collect();
         allocations.sort_by_cached_key(|allocation| {
@@ -237,7 +238,7 @@ impl Ranking {
         false
     }
 
-    fn change_share<T>(&mut self, address: IpAddr, change: impl FnOnce(&mut Share) -> T) -> T {
+    fn change_share<T>(&mut self, address: IpAddr, change: impl FnOnce(&mut ClientShare) -> T) -> T {
         let share = self.shares.entry(address).or_default();
         self.by_size.remove(&(share.size, address));
 
@@ -268,7 +269,7 @@ impl Ranking {
 }
 
 fn excess_of_largest_group(allocations: &[Allocation]) -> Vec<Allocation> {
-    let mut counts = HashMap::<Group, usize>::new();
+    let mut counts = HashMap::<ClientGroup, usize>::new();
     let mut excess = Vec::new();
 
     for allocation in allocations {

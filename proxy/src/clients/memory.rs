@@ -10,8 +10,8 @@ use std::time::Duration;
 use overlay_routes::ProxyDefinition;
 
 use super::disk::SPOOL_MEMORY_BYTES;
-use super::fairness::{Allocation, Ranking};
-use super::overload::{Incidents, Limit};
+use super::fairness::{Allocation, EvictionRanking};
+use super::overload::{OverloadIncidents, OverloadLimit};
 use super::permits::RequestPermit;
 use crate::clock::now_ms;
 
@@ -31,13 +31,13 @@ pub(super) fn budget_bytes(limits: &ProxyDefinition) -> usize {
 
 /// The memory of all requests at one moment.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct MemoryUsage {
     allocations: Vec<Allocation>,
     body_bytes: usize,
     total_bytes: usize,
 }
 
-impl Census {
+impl MemoryUsage {
     pub(super) fn measure(requests: Vec<Arc<RequestPermit>>) -> Self {
         let mut usage = Self::default();
         for request in requests.iter().filter(|request| !request.evicted.is_raised()) {
@@ -65,18 +65,18 @@ impl Census {
     }
 
     /// Ends the largest requests of the largest users, until the rest fits.
-    pub(super) fn enforce(mut self, budget_bytes: usize, incidents: &Incidents) {
+    pub(super) fn enforce(mut self, budget_bytes: usize, incidents: &OverloadIncidents) {
         let in_mib = |bytes: usize| format!("{} MiB", bytes.div_ceil(1 << 20));
         if self.total_bytes <= budget_bytes {
             if self.is_short_of(budget_bytes) {
-                let rank = || Ranking::new(self.allocations.into_iter(), now_ms()).largest_users(in_mib);
-                incidents.note(Limit::Windows { budget_bytes }, rank);
+                let rank = || EvictionRanking::new(self.allocations.into_iter(), now_ms()).largest_users(in_mib);
+                incidents.note(OverloadLimit::Windows { budget_bytes }, rank);
             }
             return;
         }
 
-        let mut ranking = Ranking::new(self.allocations.into_iter(), now_ms());
-        incidents.note(Limit::Memory { budget_bytes }, || ranking.largest_users(in_mib));
+        let mut ranking = EvictionRanking::new(self.allocations.into_iter(), now_ms());
+        incidents.note(OverloadLimit::Memory { budget_bytes }, || ranking.largest_users(in_mib));
 
         while self.total_bytes > budget_bytes
             && let Some(freed_bytes) = ranking.evict_above(0)

@@ -17,14 +17,14 @@ const NAMED_MS: u64 = 10_000;
 
 /// How a proxy is run, and so where its limits are set.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Deployment<'a> {
+pub(crate) enum DeploymentKind<'a> {
     Sites { proxy: &'a str },
     Gateway,
     Mesh,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Limit {
+pub(super) enum OverloadLimit {
     /// `max_connections`.
     Connections(u32),
     /// The requests that this `max_connections` allows.
@@ -48,17 +48,17 @@ pub(super) enum Limit {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Incidents(Mutex<BTreeMap<Limit, Incident>>);
+pub(super) struct OverloadIncidents(Mutex<BTreeMap<OverloadLimit, OverloadIncident>>);
 
 #[derive(Debug, Default)]
-struct Incident {
+struct OverloadIncident {
     clients: String,
     named_ms: u64,
     last_ms: u64,
 }
 
-impl Incidents {
-    pub(super) fn note(&self, limit: Limit, name_clients: impl FnOnce() -> String) {
+impl OverloadIncidents {
+    pub(super) fn note(&self, limit: OverloadLimit, name_clients: impl FnOnce() -> String) {
         let now_ms = now_ms();
         let mut incidents = self.0.lock();
         let incident = incidents.entry(limit).or_default();
@@ -70,7 +70,7 @@ impl Incidents {
         }
     }
 
-    pub(super) fn problems(&self, deployment: Deployment<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
+    pub(super) fn problems(&self, deployment: DeploymentKind<'_>, limits: &ProxyDefinition) -> Vec<Problem> {
         let now_ms = now_ms();
         let mut incidents = self.0.lock();
         incidents.retain(|limit, incident| now_ms < incident.last_ms + SHOWN_MS && !limit.has_changed(limits));
@@ -78,7 +78,7 @@ impl Incidents {
     }
 }
 
-impl Limit {
+impl OverloadLimit {
     fn has_changed(&self, limits: &ProxyDefinition) -> bool {
         match self {
             Self::Connections(value) | Self::Requests(value) => *value != limits.max_connections,
@@ -89,10 +89,10 @@ impl Limit {
         }
     }
 
-    fn problem(&self, clients: &str, deployment: Deployment<'_>) -> Problem {
+    fn problem(&self, clients: &str, deployment: DeploymentKind<'_>) -> Problem {
         let code = match deployment {
-            Deployment::Sites { .. } | Deployment::Gateway => ProblemCode::ProxyOverloaded,
-            Deployment::Mesh => ProblemCode::MeshUnserved,
+            DeploymentKind::Sites { .. } | DeploymentKind::Gateway => ProblemCode::ProxyOverloaded,
+            DeploymentKind::Mesh => ProblemCode::MeshUnserved,
         };
         let what = match self {
             Self::Connections(value) => format!("the proxy has reached `max_connections`, {value}"),
@@ -130,7 +130,7 @@ impl Limit {
     }
 }
 
-impl Deployment<'_> {
+impl DeploymentKind<'_> {
     fn how_to_set(self, key: &str) -> String {
         match self {
             Self::Sites { proxy } => format!("`overlayctl proxy set {proxy} --set {key}=N`"),

@@ -13,13 +13,13 @@ use hyper::Version;
 use overlay_routes::limit::client_key;
 use parking_lot::Mutex;
 
-use super::Clients;
-use super::weak_list::Roster;
+use super::ClientLimiter;
+use super::weak_list::WeakList;
 use crate::clock::now_ms;
-use crate::signal::Signal;
+use crate::signal::OnceSignal;
 
 /// The inputs on which a client was admitted to a site. Only the tables, which are built on this module, know their type.
-type Admission = Arc<dyn std::any::Any + Send + Sync>;
+type AnyAdmission = Arc<dyn std::any::Any + Send + Sync>;
 
 /// The daemon's name for the clients that are not in the cluster.
 const OUTSIDE_CLIENT: &str = "outside";
@@ -68,12 +68,12 @@ pub(super) struct ClientUsage {
 
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
-    pub(super) clients: &'static Clients,
+    pub(super) clients: &'static ClientLimiter,
     peer: IpAddr,
     /// Empty until the client is known, and for a proxy in front.
     usage: OnceLock<Arc<ClientUsage>>,
     requests: AtomicU32,
-    pub(super) request_permits: Roster<RequestPermit>,
+    pub(super) request_permits: WeakList<RequestPermit>,
     /// When it was opened, a request last ended, or bytes last passed its tunnel.
     pub(crate) active_ms: AtomicU64,
     pub(crate) has_had_request: AtomicBool,
@@ -85,20 +85,20 @@ pub(crate) struct ConnectionPermit {
     /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
     pub(crate) is_ending: AtomicBool,
     /// The admission of its tunnel, or else of its last request to a site.
-    pub(crate) last_admission: Mutex<Option<Admission>>,
+    pub(crate) last_admission: Mutex<Option<AnyAdmission>>,
     /// Raised when it has to give way.
-    pub(crate) evicted: Signal,
+    pub(crate) evicted: OnceSignal,
 }
 
 impl ConnectionPermit {
-    pub(super) fn new(clients: &'static Clients, peer: IpAddr) -> Self {
+    pub(super) fn new(clients: &'static ClientLimiter, peer: IpAddr) -> Self {
         clients.connections.fetch_add(1, Relaxed);
         Self {
             clients,
             peer,
             usage: OnceLock::new(),
             requests: AtomicU32::new(0),
-            request_permits: Roster::default(),
+            request_permits: WeakList::default(),
             active_ms: AtomicU64::new(now_ms()),
             has_had_request: AtomicBool::new(false),
             is_tunnel: AtomicBool::new(false),
@@ -106,7 +106,7 @@ impl ConnectionPermit {
             is_intermediary: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
             last_admission: Mutex::default(),
-            evicted: Signal::default(),
+            evicted: OnceSignal::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl ConnectionPermit {
             bodies: Mutex::default(),
             spooled_bytes: AtomicU64::new(0),
             task: OnceLock::new(),
-            evicted: Signal::default(),
+            evicted: OnceSignal::default(),
         });
         self.request_permits.insert(&permit);
         permit
@@ -192,21 +192,21 @@ impl Drop for ConnectionPermit {
 
 /// One of the two bodies of a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Direction {
+pub(crate) enum BodyDirection {
     Upload,
     Download,
 }
 
 /// The part of a body that is in the proxy's memory.
 #[derive(Debug, Default)]
-pub(crate) struct Buffered {
+pub(crate) struct BufferedBody {
     /// An estimate of the bytes that have been read, and wait to be written.
     pub(crate) unsent_bytes: usize,
-    pub(crate) backlog: Option<Weak<dyn Backlog>>,
+    pub(crate) backlog: Option<Weak<dyn StreamBacklog>>,
 }
 
 /// The bytes that have arrived on a stream of HTTP/2, and wait to be read.
-pub(crate) trait Backlog: Send + Sync {
+pub(crate) trait StreamBacklog: Send + Sync {
     /// Packs them tightly, and returns their number.
     fn compact(&self) -> usize;
 }
@@ -219,20 +219,20 @@ pub(crate) struct RequestPermit {
     /// The client that a trusted proxy in front has named.
     pub(crate) origin: OnceLock<IpAddr>,
     /// Set once it has passed the guards of a site.
-    pub(crate) admission: OnceLock<Admission>,
+    pub(crate) admission: OnceLock<AnyAdmission>,
     /// The identity of its site; 0 while it has none.
     pub(crate) site_id: AtomicUsize,
     /// The same for the pool of its service.
     pub(crate) pool_id: AtomicUsize,
     /// When it began, or one of its bodies last moved.
     pub(crate) active_ms: AtomicU64,
-    bodies: Mutex<[Buffered; 2]>,
+    bodies: Mutex<[BufferedBody; 2]>,
     /// The size of its upload, while that is buffered.
     pub(super) spooled_bytes: AtomicU64,
     /// The task that handles it.
     task: OnceLock<Waker>,
     /// Raised when it has to give way.
-    pub(crate) evicted: Signal,
+    pub(crate) evicted: OnceSignal,
 }
 
 impl RequestPermit {
@@ -256,7 +256,7 @@ impl RequestPermit {
         })
     }
 
-    pub(crate) fn update_buffered(&self, direction: Direction, update: impl FnOnce(&mut Buffered)) {
+    pub(crate) fn update_buffered(&self, direction: BodyDirection, update: impl FnOnce(&mut BufferedBody)) {
         update(&mut self.bodies.lock()[direction as usize]);
     }
 

@@ -25,35 +25,35 @@ impl ConnectionLimit {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Refusals(Mutex<[Tally; ConnectionLimit::ALL.len()]>);
+pub(crate) struct ConnectionRefusals(Mutex<[RefusalCounter; ConnectionLimit::ALL.len()]>);
 
 #[derive(Debug, Default)]
-struct Tally {
+struct RefusalCounter {
     total: u64,
-    unlogged: Option<Refused>,
+    unlogged: Option<UnloggedRefusals>,
 }
 
 /// The refusals by one limit since they were last logged.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct UnloggedRefusals {
     pub(crate) limit: ConnectionLimit,
     pub(crate) first_client: IpAddr,
     pub(crate) count: u64,
 }
 
-impl Refusals {
+impl ConnectionRefusals {
     pub(crate) fn totals(&self) -> [(ConnectionLimit, u64); ConnectionLimit::ALL.len()] {
         let tallies = self.0.lock();
         ConnectionLimit::ALL.map(|limit| (limit, tallies[limit as usize].total))
     }
 
-    pub(crate) fn take_unlogged(&self) -> Vec<Refused> {
+    pub(crate) fn take_unlogged(&self) -> Vec<UnloggedRefusals> {
         self.0.lock().iter_mut().filter_map(|tally| tally.unlogged.take()).collect()
     }
 
     pub(super) fn count(&self, limit: ConnectionLimit, client: IpAddr) {
         let tally = &mut self.0.lock()[limit as usize];
         tally.total += 1;
-        tally.unlogged.get_or_insert(Refused { limit, first_client: client, count: 0 }).count += 1;
+        tally.unlogged.get_or_insert(UnloggedRefusals { limit, first_client: client, count: 0 }).count += 1;
     }
 }

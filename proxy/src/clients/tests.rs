@@ -1,13 +1,13 @@
 //! Crowds at each limit, and a well-behaved client beside them.
 
-use super::Deployment;
+use super::DeploymentKind;
 use crate::testing::http2::{self, Channel};
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, Proxy, Wire, in_every_mode, serve, sleep_secs, until_idle};
 
 const WEBSOCKET: [&str; 2] = ["Connection: Upgrade", "Upgrade: websocket"];
 
 fn status(proxy: &Proxy) -> String {
-    let problems = proxy.shared.clients.problems(Deployment::Mesh, &proxy.shared.tables.load().settings);
+    let problems = proxy.shared.clients.problems(DeploymentKind::Mesh, &proxy.shared.tables.load().settings);
     problems.iter().flat_map(|problem| [&problem.what, ": ", &problem.why]).collect()
 }
 

@@ -5,15 +5,15 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 #[derive(Debug)]
-pub(super) struct Roster<T>(Mutex<Vec<Weak<T>>>);
+pub(super) struct WeakList<T>(Mutex<Vec<Weak<T>>>);
 
-impl<T> Default for Roster<T> {
+impl<T> Default for WeakList<T> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<T> Roster<T> {
+impl<T> WeakList<T> {
     pub(super) fn insert(&self, member: &Arc<T>) {
         let mut members = self.0.lock();
         if members.len() == members.capacity() {

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use overlay_control::{Call, ControlClient, ControlError};
 
-pub(super) struct Connection {
+pub(super) struct ControlConnection {
     socket: PathBuf,
     client: Option<ControlClient>,
 }
 
-impl Connection {
+impl ControlConnection {
     pub(super) fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned(), client: None }
     }

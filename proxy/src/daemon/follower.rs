@@ -7,14 +7,14 @@ use std::{io, thread};
 
 use overlay_control::{Call, ControlError};
 
-use super::connection::Connection;
-use crate::shared::Shared;
+use super::connection::ControlConnection;
+use crate::shared::SharedState;
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The source of the active tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum TablesOrigin {
     Nothing,
     Disk,
     Daemon,
@@ -23,7 +23,7 @@ pub(crate) enum Origin {
 }
 
 /// The part of following the daemon that differs between sites and the mesh.
-pub(super) trait Subscriber: Send + 'static {
+pub(super) trait TablesSubscriber: Send + 'static {
     type Watch: Call;
 
     /// The file beside the control socket that exists while the host should run this proxy.
@@ -60,19 +60,19 @@ pub(super) enum NextPoll {
     Never,
 }
 
-pub(super) struct Follower<S> {
-    shared: &'static Shared,
-    connection: Connection,
+pub(super) struct DaemonFollower<S> {
+    shared: &'static SharedState,
+    connection: ControlConnection,
     needed_file: PathBuf,
     subscriber: S,
     /// Whether the last request has failed.
     has_failed: bool,
 }
 
-impl<S: Subscriber> Follower<S> {
-    pub(super) fn new(shared: &'static Shared, socket: &Path, subscriber: S) -> Self {
+impl<S: TablesSubscriber> DaemonFollower<S> {
+    pub(super) fn new(shared: &'static SharedState, socket: &Path, subscriber: S) -> Self {
         let needed_file = socket.with_file_name(S::NEEDED_FILE);
-        Self { shared, connection: Connection::new(socket), needed_file, subscriber, has_failed: false }
+        Self { shared, connection: ControlConnection::new(socket), needed_file, subscriber, has_failed: false }
     }
 
     pub(super) fn spawn(self) -> io::Result<()> {

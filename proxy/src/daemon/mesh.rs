@@ -12,11 +12,11 @@ use overlay_control::api::{MESH_NEEDED_FILE, MeshTables, MeshUpdate, call};
 use overlay_wire::mesh::{PROXY_PORT, Side};
 use tokio::sync::{mpsc, watch};
 
-use super::connection::Connection;
-use super::follower::{Follower, Origin, Subscriber};
-use crate::clients::Deployment;
+use super::connection::ControlConnection;
+use super::follower::{DaemonFollower, TablesOrigin, TablesSubscriber};
+use crate::clients::DeploymentKind;
 use crate::clock::now_ms;
-use crate::shared::Shared;
+use crate::shared::SharedState;
 use crate::tables::{FailureReport, MeshCompiler};
 use crate::tickets::TicketLookup;
 
@@ -28,7 +28,7 @@ const SWEEP_INTERVAL_MS: u64 = 1000;
 
 /// The proxy's behaviour while its host does not need it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unneeded {
+pub(crate) enum WhenUnneeded {
     /// It ends, and systemd starts it again.
     End,
     /// It waits, as the pod of a DaemonSet has to.
@@ -37,31 +37,31 @@ pub(crate) enum Unneeded {
 
 /// Keeps the tables up to date, and looks tickets up, for as long as the process lives.
 pub(crate) fn follow_mesh(
-    shared: &'static Shared,
+    shared: &'static SharedState,
     socket: &Path,
-    unneeded: Unneeded,
-) -> io::Result<watch::Receiver<Origin>> {
+    unneeded: WhenUnneeded,
+) -> io::Result<watch::Receiver<TablesOrigin>> {
     let (sender, lookups) = mpsc::unbounded_channel();
     let _ = shared.tickets.lookups.set(sender);
-    let connection = Connection::new(socket);
+    let connection = ControlConnection::new(socket);
     thread::Builder::new().name("tickets".into()).spawn(move || look_up_tickets(connection, lookups))?;
 
-    let (origin, receiver) = watch::channel(Origin::Nothing);
-    Follower::new(shared, socket, MeshSubscriber::new(shared, unneeded, origin)).spawn()?;
+    let (origin, receiver) = watch::channel(TablesOrigin::Nothing);
+    DaemonFollower::new(shared, socket, MeshSubscriber::new(shared, unneeded, origin)).spawn()?;
     Ok(receiver)
 }
 
 pub(super) struct MeshSubscriber {
-    shared: &'static Shared,
-    unneeded: Unneeded,
-    origin: watch::Sender<Origin>,
+    shared: &'static SharedState,
+    unneeded: WhenUnneeded,
+    origin: watch::Sender<TablesOrigin>,
     compiler: MeshCompiler,
     revision: u64,
     filter_revision: u64,
     next_sweep_ms: u64,
 }
 
-impl Subscriber for MeshSubscriber {
+impl TablesSubscriber for MeshSubscriber {
     type Watch = call::mesh_proxy::Watch;
 
     const NEEDED_FILE: &str = MESH_NEEDED_FILE;
@@ -87,8 +87,8 @@ impl Subscriber for MeshSubscriber {
     }
 
     fn handle_unneeded(&mut self) {
-        if self.unneeded == Unneeded::End {
-            self.origin.send_replace(Origin::Unneeded);
+        if self.unneeded == WhenUnneeded::End {
+            self.origin.send_replace(TablesOrigin::Unneeded);
         }
     }
 
@@ -107,13 +107,17 @@ impl Subscriber for MeshSubscriber {
 
         self.shared.status.set_problems("issuers", self.shared.issuers.problems());
         self.shared.status.set_problems("warnings", self.shared.fallbacks());
-        let overload = self.shared.clients.problems(Deployment::Mesh, &self.shared.tables.load().settings);
+        let overload = self.shared.clients.problems(DeploymentKind::Mesh, &self.shared.tables.load().settings);
         self.shared.status.set_problems("clients", overload);
     }
 }
 
 impl MeshSubscriber {
-    pub(super) fn new(shared: &'static Shared, unneeded: Unneeded, origin: watch::Sender<Origin>) -> Self {
+    pub(super) fn new(
+        shared: &'static SharedState,
+        unneeded: WhenUnneeded,
+        origin: watch::Sender<TablesOrigin>,
+    ) -> Self {
         Self {
             shared,
             unneeded,
@@ -139,13 +143,13 @@ impl MeshSubscriber {
         if !is_needed {
             self.handle_unneeded();
         }
-        if *self.origin.borrow() == Origin::Nothing {
-            self.origin.send_replace(Origin::Daemon);
+        if *self.origin.borrow() == TablesOrigin::Nothing {
+            self.origin.send_replace(TablesOrigin::Daemon);
         }
     }
 }
 
-fn look_up_tickets(mut connection: Connection, mut lookups: mpsc::UnboundedReceiver<TicketLookup>) {
+fn look_up_tickets(mut connection: ControlConnection, mut lookups: mpsc::UnboundedReceiver<TicketLookup>) {
     while let Some(TicketLookup { address, reply }) = lookups.blocking_recv() {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         // The first failure usually means only that the old connection was closed.

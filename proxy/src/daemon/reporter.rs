@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{Done, ProxyReport, SiteStats};
 use overlay_control::{Call, ControlError};
 
-use super::connection::Connection;
-use crate::shared::Shared;
+use super::connection::ControlConnection;
+use crate::shared::SharedState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval during a tap, and while the daemon lacks something.
@@ -22,31 +22,31 @@ const SERIES_PER_REQUEST: usize = 256;
 
 /// Reports until `is_last` is true, and then once more. `to_call` makes the request for a report.
 pub(crate) fn report<C: Call<Answer = Done> + 'static>(
-    shared: &'static Shared,
+    shared: &'static SharedState,
     socket: &Path,
     to_call: fn(Box<ProxyReport>) -> C,
     is_last: impl Fn() -> bool + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let reporter = Reporter::new(shared, socket, to_call);
+    let reporter = DaemonReporter::new(shared, socket, to_call);
     let handle = thread::Builder::new().name("reports".into()).spawn(move || reporter.run(is_last))?;
 
     let _ = shared.status.reporter.set(handle.thread().clone());
     Ok(handle)
 }
 
-pub(super) struct Reporter<C> {
-    shared: &'static Shared,
-    connection: Connection,
+pub(super) struct DaemonReporter<C> {
+    shared: &'static SharedState,
+    connection: ControlConnection,
     to_call: fn(Box<ProxyReport>) -> C,
     unsent_metrics: Vec<SiteStats>,
     collected_at: Instant,
 }
 
-impl<C: Call<Answer = Done>> Reporter<C> {
-    pub(super) fn new(shared: &'static Shared, socket: &Path, to_call: fn(Box<ProxyReport>) -> C) -> Self {
+impl<C: Call<Answer = Done>> DaemonReporter<C> {
+    pub(super) fn new(shared: &'static SharedState, socket: &Path, to_call: fn(Box<ProxyReport>) -> C) -> Self {
         Self {
             shared,
-            connection: Connection::new(socket),
+            connection: ControlConnection::new(socket),
             to_call,
             unsent_metrics: Vec::new(),
             collected_at: Instant::now(),

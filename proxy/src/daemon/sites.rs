@@ -10,41 +10,41 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_control::api::{PROXY_NEEDED_FILE, ProxyTables, call};
 use tokio::sync::watch;
 
-use super::follower::{Follower, Origin, Subscriber};
-use crate::clients::Deployment;
+use super::follower::{DaemonFollower, TablesOrigin, TablesSubscriber};
+use crate::clients::DeploymentKind;
 use crate::clock::now_ms;
-use crate::shared::{Shared, Stage};
-use crate::storage::Storage;
-use crate::tables::{Compiler, FailureReport};
+use crate::shared::{ProcessStage, SharedState};
+use crate::storage::StateDirectory;
+use crate::tables::{FailureReport, TablesCompiler};
 use crate::upstream::reach_loopback_through;
 
 const FILE: &str = "tables";
 
 /// Keeps the tables up to date until the daemon dismisses this proxy.
 pub(crate) fn follow_sites(
-    shared: &'static Shared,
+    shared: &'static SharedState,
     socket: &Path,
-    storage: Storage,
-) -> io::Result<watch::Receiver<Origin>> {
+    storage: StateDirectory,
+) -> io::Result<watch::Receiver<TablesOrigin>> {
     reach_loopback_through(socket);
 
-    let (origin, receiver) = watch::channel(Origin::Nothing);
-    Follower::new(shared, socket, SitesSubscriber::new(shared, storage, origin)).spawn()?;
+    let (origin, receiver) = watch::channel(TablesOrigin::Nothing);
+    DaemonFollower::new(shared, socket, SitesSubscriber::new(shared, storage, origin)).spawn()?;
     Ok(receiver)
 }
 
 pub(super) struct SitesSubscriber {
-    shared: &'static Shared,
-    storage: Storage,
-    origin: watch::Sender<Origin>,
-    compiler: Compiler,
+    shared: &'static SharedState,
+    storage: StateDirectory,
+    origin: watch::Sender<TablesOrigin>,
+    compiler: TablesCompiler,
     revision: u64,
     sites_revision: u64,
     /// The proxy's name and definition in the file.
     saved_proxy: Option<(String, String)>,
 }
 
-impl Subscriber for SitesSubscriber {
+impl TablesSubscriber for SitesSubscriber {
     type Watch = call::proxy::Watch;
 
     const NEEDED_FILE: &str = PROXY_NEEDED_FILE;
@@ -70,21 +70,21 @@ impl Subscriber for SitesSubscriber {
             ..ProxyTables::default()
         };
 
-        self.apply(*update, Origin::Daemon);
+        self.apply(*update, TablesOrigin::Daemon);
         self.save(definitions);
     }
 
     fn handle_outage(&mut self) {
-        if self.origin() == Origin::Nothing
+        if self.origin() == TablesOrigin::Nothing
             && let Some(saved) = self.storage.load(FILE)
         {
-            self.apply(saved, Origin::Disk);
+            self.apply(saved, TablesOrigin::Disk);
         }
     }
 
     fn handle_unneeded(&mut self) {
         self.storage.remove(FILE);
-        self.origin.send_replace(Origin::Unneeded);
+        self.origin.send_replace(TablesOrigin::Unneeded);
     }
 
     fn sweep(&mut self) {
@@ -107,39 +107,43 @@ impl Subscriber for SitesSubscriber {
         let tables = self.shared.tables.load();
         status.set_problems(
             "clients",
-            self.shared.clients.problems(Deployment::Sites { proxy: &tables.name }, &tables.settings),
+            self.shared.clients.problems(DeploymentKind::Sites { proxy: &tables.name }, &tables.settings),
         );
     }
 
     fn is_finished(&self) -> bool {
-        self.origin() == Origin::Unneeded
+        self.origin() == TablesOrigin::Unneeded
     }
 }
 
 impl SitesSubscriber {
-    pub(super) fn new(shared: &'static Shared, storage: Storage, origin: watch::Sender<Origin>) -> Self {
+    pub(super) fn new(
+        shared: &'static SharedState,
+        storage: StateDirectory,
+        origin: watch::Sender<TablesOrigin>,
+    ) -> Self {
         Self {
             shared,
             storage,
             origin,
-            compiler: Compiler::default(),
+            compiler: TablesCompiler::default(),
             revision: 0,
             sites_revision: 0,
             saved_proxy: None,
         }
     }
 
-    fn origin(&self) -> Origin {
+    fn origin(&self) -> TablesOrigin {
         *self.origin.borrow()
     }
 
     /// A process serves only the proxy that its first tables name, because it holds that proxy's keys.
     fn is_for_this_proxy(&self, update: &ProxyTables) -> bool {
         let Some((name, _)) = &update.proxy else { return false };
-        self.origin() == Origin::Nothing || *name == self.shared.tables.load().name
+        self.origin() == TablesOrigin::Nothing || *name == self.shared.tables.load().name
     }
 
-    fn apply(&mut self, update: ProxyTables, origin: Origin) {
+    fn apply(&mut self, update: ProxyTables, origin: TablesOrigin) {
         let devices = update.devices.iter().flat_map(|group| &group.fingerprints).copied().collect();
         let tables = self.compiler.compile(update, &self.shared.tables.load(), now_ms());
         let is_tapped = tables.is_tapped;
@@ -155,7 +159,7 @@ impl SitesSubscriber {
     /// Saves definitions that have changed, unless a successor owns the file now.
     fn save(&mut self, mut definitions: ProxyTables) {
         let has_changed = definitions.sites.is_some() || definitions.proxy != self.saved_proxy;
-        if !has_changed || self.shared.has_reached(Stage::Replaced) {
+        if !has_changed || self.shared.has_reached(ProcessStage::Replaced) {
             return;
         }
 

@@ -19,15 +19,15 @@ use overlay_wire::mesh::Side;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::follower::{Follower, NextPoll, Origin};
-use super::mesh::{MeshSubscriber, Unneeded};
-use super::reporter::Reporter;
+use super::follower::{DaemonFollower, NextPoll, TablesOrigin};
+use super::mesh::{MeshSubscriber, WhenUnneeded};
+use super::reporter::DaemonReporter;
 use super::sites::SitesSubscriber;
-use crate::observe::{Event, Observers};
-use crate::shared::{Shared, Stage};
-use crate::storage::Storage;
+use crate::observe::{ProxyEvent, RequestObservers};
+use crate::shared::{ProcessStage, SharedState};
+use crate::storage::StateDirectory;
 use crate::tickets::tests::answer_lookups;
-use crate::upstream::Fetcher;
+use crate::upstream::HttpFetcher;
 
 const SITE: &str = "shop.test";
 
@@ -94,21 +94,21 @@ fn serve(mut stream: UnixStream, replies: &Receiver<ControlReply>, requests: &Se
 }
 
 struct Proxy<S> {
-    shared: &'static Shared,
-    follower: Follower<S>,
-    origin: watch::Receiver<Origin>,
+    shared: &'static SharedState,
+    follower: DaemonFollower<S>,
+    origin: watch::Receiver<TablesOrigin>,
 }
 
-fn shared() -> &'static Shared {
-    let (observers, _) = Observers::start().unwrap();
-    Box::leak(Box::new(Shared::new(observers, Fetcher(None)).unwrap()))
+fn shared() -> &'static SharedState {
+    let (observers, _) = RequestObservers::start().unwrap();
+    Box::leak(Box::new(SharedState::new(observers, HttpFetcher(None)).unwrap()))
 }
 
 fn sites_proxy(daemon: &FakeDaemon) -> Proxy<SitesSubscriber> {
     let shared = shared();
-    let (sender, origin) = watch::channel(Origin::Nothing);
-    let subscriber = SitesSubscriber::new(shared, Storage::new(daemon.directory.path().join("state")), sender);
-    Proxy { shared, follower: Follower::new(shared, &daemon.socket, subscriber), origin }
+    let (sender, origin) = watch::channel(TablesOrigin::Nothing);
+    let subscriber = SitesSubscriber::new(shared, StateDirectory::new(daemon.directory.path().join("state")), sender);
+    Proxy { shared, follower: DaemonFollower::new(shared, &daemon.socket, subscriber), origin }
 }
 
 /// A proxy for sites that has got its first tables.
@@ -117,15 +117,15 @@ fn serving_proxy(daemon: &FakeDaemon) -> Proxy<SitesSubscriber> {
     daemon.queue_sites(tables("edge"));
 
     assert_eq!(proxy.follower.poll(), NextPoll::Now);
-    assert_eq!(*proxy.origin.borrow(), Origin::Daemon);
+    assert_eq!(*proxy.origin.borrow(), TablesOrigin::Daemon);
     proxy
 }
 
-fn mesh_proxy(daemon: &FakeDaemon, unneeded: Unneeded) -> Proxy<MeshSubscriber> {
+fn mesh_proxy(daemon: &FakeDaemon, unneeded: WhenUnneeded) -> Proxy<MeshSubscriber> {
     let shared = shared();
-    let (sender, origin) = watch::channel(Origin::Nothing);
+    let (sender, origin) = watch::channel(TablesOrigin::Nothing);
     let subscriber = MeshSubscriber::new(shared, unneeded, sender);
-    Proxy { shared, follower: Follower::new(shared, &daemon.socket, subscriber), origin }
+    Proxy { shared, follower: DaemonFollower::new(shared, &daemon.socket, subscriber), origin }
 }
 
 fn tables(proxy: &str) -> ProxyTables {
@@ -185,7 +185,7 @@ fn start_without_a_daemon_uses_the_saved_sites_and_settings() {
     let mut second = sites_proxy(&daemon);
     assert_eq!(second.follower.poll(), NextPoll::AfterPause);
 
-    assert_eq!(*second.origin.borrow(), Origin::Disk);
+    assert_eq!(*second.origin.borrow(), TablesOrigin::Disk);
     assert!(second.shared.tables.load().sites.get(SITE).is_some());
     assert_eq!(second.shared.tables.load().settings.https_port, 8443);
 }
@@ -215,12 +215,13 @@ fn refusal_dismisses_only_a_proxy_that_is_not_wanted() {
     fs::remove_file(&needed_file).unwrap();
     daemon.queue_refusal();
     assert_eq!(proxy.follower.poll(), NextPoll::Never);
-    assert_eq!(*proxy.origin.borrow(), Origin::Unneeded);
+    assert_eq!(*proxy.origin.borrow(), TablesOrigin::Unneeded);
 }
 
 #[test]
 fn unneeded_mesh_proxy_ends_unless_it_runs_in_a_pod() {
-    for (unneeded, origin) in [(Unneeded::End, Origin::Unneeded), (Unneeded::Wait, Origin::Daemon)] {
+    for (unneeded, origin) in [(WhenUnneeded::End, TablesOrigin::Unneeded), (WhenUnneeded::Wait, TablesOrigin::Daemon)]
+    {
         let daemon = FakeDaemon::start();
         let mut proxy = mesh_proxy(&daemon, unneeded);
         let tables = MeshTables { is_wanted: false, ..MeshTables::default() };
@@ -234,7 +235,7 @@ fn unneeded_mesh_proxy_ends_unless_it_runs_in_a_pod() {
 #[tokio::test]
 async fn new_filter_or_reconnect_outdates_the_checks_of_tickets() {
     let daemon = FakeDaemon::start();
-    let mut proxy = mesh_proxy(&daemon, Unneeded::End);
+    let mut proxy = mesh_proxy(&daemon, WhenUnneeded::End);
     let queue_filter = |filter| daemon.queue(Response::MeshNews(MeshUpdate { filter, tables: None }));
 
     let tickets = &proxy.shared.tickets;
@@ -262,7 +263,7 @@ async fn new_filter_or_reconnect_outdates_the_checks_of_tickets() {
 fn state_is_sent_again_only_if_the_daemon_lacks_it() {
     let daemon = FakeDaemon::start();
     let shared = shared();
-    let mut reporter = Reporter::new(shared, &daemon.socket, call::proxy::Report);
+    let mut reporter = DaemonReporter::new(shared, &daemon.socket, call::proxy::Report);
     shared.status.change_state(|state| state.is_serving = true);
     reporter.report().unwrap_err();
 
@@ -282,10 +283,10 @@ fn replaced_proxy_reports_neither_state_nor_connections() {
     let daemon = FakeDaemon::start();
     let shared = shared();
     shared.status.change_state(|state| state.is_serving = true);
-    shared.enter(Stage::Replaced);
+    shared.enter(ProcessStage::Replaced);
 
     daemon.queue_acknowledgements(1);
-    Reporter::new(shared, &daemon.socket, call::proxy::Report).report().unwrap();
+    DaemonReporter::new(shared, &daemon.socket, call::proxy::Report).report().unwrap();
     assert_eq!(daemon.take_reports(), [ProxyReport::default()]);
 }
 
@@ -293,9 +294,9 @@ fn replaced_proxy_reports_neither_state_nor_connections() {
 fn interrupted_report_repeats_only_the_unacknowledged_metrics() {
     let daemon = FakeDaemon::start();
     let shared = shared();
-    let mut reporter = Reporter::new(shared, &daemon.socket, call::proxy::Report);
+    let mut reporter = DaemonReporter::new(shared, &daemon.socket, call::proxy::Report);
     for number in 0..300 {
-        shared.observers.metrics.series(SITE, &number.to_string()).count(Event::Retry);
+        shared.observers.metrics.series(SITE, &number.to_string()).count(ProxyEvent::Retry);
     }
 
     for _ in 0..2 {

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use self::header_cases::HeaderCases;
 use crate::clock::unix_ms;
 use crate::protocol::BodyError;
-use crate::response::{ProxyResponse, Source};
+use crate::response::{BodySource, ProxyResponse};
 
 /// The largest body is this fraction of the cache.
 const LARGEST_SHARE: usize = 8;
@@ -106,7 +106,7 @@ impl CacheStatus {
 
 /// The state of one request's lookup in the cache.
 #[derive(Debug)]
-pub(crate) struct Lookup {
+pub(crate) struct CacheLookup {
     cache: &'static SharedCache,
     key: CacheKey,
     generation: u64,
@@ -116,7 +116,7 @@ pub(crate) struct Lookup {
     conditions: HeaderMap,
 }
 
-impl Lookup {
+impl CacheLookup {
     pub(crate) fn new(cache: &'static SharedCache, key: CacheKey, request: &HeaderMap) -> Self {
         let generation = cache.generation(&key.url).load(Relaxed);
         let stored = cache.stored.lock().find(&key.url, key.rule_id, request);
@@ -208,7 +208,7 @@ impl Lookup {
         let Some(entry) = self.entry(request, response.status(), response.headers()) else { return };
         self.cache.header_cases.insert(self.key.rule_id, &entry.headers, response.extensions().clone());
 
-        let mut filling = Filling {
+        let mut filling = CacheFillBody {
             source: std::mem::take(response.body_mut()),
             copy: CountedBody { bytes: Vec::new(), cache: self.cache },
             max_bytes,
@@ -219,7 +219,7 @@ impl Lookup {
         if filling.source.is_end_stream() {
             filling.store();
         }
-        *response.body_mut() = Source::Filtered(Box::pin(filling));
+        *response.body_mut() = BodySource::Filtered(Box::pin(filling));
     }
 
     /// The entry for a response, still without its body; `None` if it may not be stored.
@@ -245,7 +245,7 @@ fn stored_response(stored: &CachedResponse, mut headers: HeaderMap, conditions: 
         headers.remove(header::CONTENT_LENGTH);
     } else {
         *response.status_mut() = stored.status;
-        *response.body_mut() = Source::Memory(stored.body.clone());
+        *response.body_mut() = BodySource::Memory(stored.body.clone());
     }
 
     *response.headers_mut() = headers;
@@ -253,16 +253,16 @@ fn stored_response(stored: &CachedResponse, mut headers: HeaderMap, conditions: 
 }
 
 /// A body that is stored if it arrives whole.
-struct Filling {
-    source: Source,
+struct CacheFillBody {
+    source: BodySource,
     copy: CountedBody,
     max_bytes: usize,
     /// `None` once it is stored or given up.
     entry: Option<CachedResponse>,
-    lookup: Lookup,
+    lookup: CacheLookup,
 }
 
-impl Filling {
+impl CacheFillBody {
     fn append(&mut self, chunk: &[u8]) {
         if self.entry.is_none() {
             return;
@@ -313,7 +313,7 @@ impl Drop for CountedBody {
     }
 }
 
-impl Body for Filling {
+impl Body for CacheFillBody {
     type Data = Bytes;
     type Error = BodyError;
 

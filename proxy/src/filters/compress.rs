@@ -14,7 +14,7 @@ use overlay_routes::normalise::{has_token, tokens};
 use tokio::sync::Semaphore;
 
 use self::body::GzipBody;
-use crate::response::{ProxyResponse, Source};
+use crate::response::{BodySource, ProxyResponse};
 
 /// The responses that are compressed at a time, with about 370 KiB each. Further ones go out as they are.
 static ENCODERS: Semaphore = Semaphore::const_new(256);
@@ -43,7 +43,7 @@ pub(crate) fn compress(request: &Parts, response: &mut ProxyResponse) {
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
 
     let gzip = GzipBody::new(std::mem::take(response.body_mut()), permit);
-    *response.body_mut() = Source::Filtered(Box::pin(gzip));
+    *response.body_mut() = BodySource::Filtered(Box::pin(gzip));
 }
 
 /// Removes the range from a request that may resume a compressed download, and returns whether to send it again.

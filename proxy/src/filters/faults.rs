@@ -7,21 +7,21 @@ use overlay_control::api::Problem;
 use overlay_routes::rule::FaultInjection;
 
 use crate::status::{MAX_SHOWN, problem};
-use crate::tables::{CompiledSite, Tables};
+use crate::tables::{ActiveTables, CompiledSite};
 
 /// One fallback for each site or service that injects faults, in the order of their names.
-pub(crate) fn injected_faults(tables: &Tables) -> Vec<Problem> {
+pub(crate) fn injected_faults(tables: &ActiveTables) -> Vec<Problem> {
     let mut by_name = BTreeMap::new();
 
     for compiled in tables.sites.values().chain(tables.listeners.sites()) {
-        if let Some(fallback) = fallback(compiled, Owner::Site) {
+        if let Some(fallback) = fallback(compiled, FaultOwner::Site) {
             by_name.insert(&compiled.name, fallback);
         }
     }
 
     let frontends = tables.mesh.frontends.values().filter(|frontend| !frontend.is_ending());
     for compiled in frontends.flat_map(|frontend| frontend.sites()) {
-        if let Some(fallback) = fallback(compiled, Owner::Service) {
+        if let Some(fallback) = fallback(compiled, FaultOwner::Service) {
             by_name.insert(&compiled.name, fallback);
         }
     }
@@ -30,12 +30,12 @@ pub(crate) fn injected_faults(tables: &Tables) -> Vec<Problem> {
 }
 
 #[derive(Clone, Copy)]
-enum Owner {
+enum FaultOwner {
     Site,
     Service,
 }
 
-fn fallback(compiled: &CompiledSite, owner: Owner) -> Option<Problem> {
+fn fallback(compiled: &CompiledSite, owner: FaultOwner) -> Option<Problem> {
     let CompiledSite { name, site, .. } = compiled;
     // The default rule is the last, and the others may only have inherited its fault.
     let index = site.rules.iter().rposition(|rule| rule.fault.as_deref().is_some_and(|fault| percent(fault) > 0.0))?;
@@ -43,13 +43,13 @@ fn fallback(compiled: &CompiledSite, owner: Owner) -> Option<Problem> {
     let is_default = site.is_default_rule(index);
 
     let code = match owner {
-        Owner::Site => ProblemCode::SiteFaultInjected,
-        Owner::Service => ProblemCode::MeshFaultInjected,
+        FaultOwner::Site => ProblemCode::SiteFaultInjected,
+        FaultOwner::Service => ProblemCode::MeshFaultInjected,
     };
     let remedy = match owner {
-        Owner::Site if is_default => format!("`overlayctl site set '{name}' --unset fault`"),
-        Owner::Service if is_default => format!("`overlayctl service set {name} --unset fault`"),
-        Owner::Site | Owner::Service => {
+        FaultOwner::Site if is_default => format!("`overlayctl site set '{name}' --unset fault`"),
+        FaultOwner::Service if is_default => format!("`overlayctl service set {name} --unset fault`"),
+        FaultOwner::Site | FaultOwner::Service => {
             "remove `fault` from the rule, or in Kubernetes from its RoutePolicy".to_owned()
         }
     };

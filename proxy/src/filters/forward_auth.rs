@@ -12,10 +12,10 @@ use overlay_routes::{Reason, Rule, forwarded};
 use overlay_wire::service::Span;
 use tokio::time::{Instant, timeout};
 
-use super::refusal::Refusal;
-use crate::response::{Source, append_cookies, local_response_with, with_reason};
-use crate::tables::Backend;
-use crate::upstream::{Attempts, Call, Content, Download, Downstream};
+use super::refusal::AuthRefusal;
+use crate::response::{BodySource, append_cookies, local_response_with, with_reason};
+use crate::tables::CompiledBackend;
+use crate::upstream::{AttemptSummary, DownloadBody, Downstream, RequestContent, UpstreamCall};
 
 /// The settings of the subrequest.
 static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
@@ -25,7 +25,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The result of successful authentication.
 #[derive(Debug, Default)]
-pub(crate) struct Permission {
+pub(crate) struct AuthPermission {
     /// The headers for the backend.
     pub(crate) identity: HeaderMap,
     /// The cookies for the client, such as a renewed session.
@@ -33,7 +33,7 @@ pub(crate) struct Permission {
 }
 
 /// The changes to the exchange that go beyond a rule's `forward_auth`.
-pub(crate) trait Customisation {
+pub(crate) trait AuthHooks {
     fn change_subrequest(&self, head: &mut Parts) -> Result<(), Reason>;
 
     /// The URL for a client that gets 401, if it is not the rule's.
@@ -47,33 +47,33 @@ pub(crate) trait Customisation {
 pub(crate) async fn ask(
     auth: &ForwardAuth,
     returns_url: bool,
-    backend: &Backend,
+    backend: &CompiledBackend,
     request: &Parts,
     client_headers: HeaderMap,
     downstream: Downstream<'_>,
-    custom: Option<impl Customisation>,
-) -> Result<Permission, Refusal> {
+    custom: Option<impl AuthHooks>,
+) -> Result<AuthPermission, AuthRefusal> {
     let url = original_url(request, &client_headers);
     let mut head = subrequest(auth, backend, request, client_headers, &url)?;
     if let Some(custom) = &custom {
         custom.change_subrequest(&mut head)?;
     }
 
-    let call = Call {
+    let call = UpstreamCall {
         pool: &backend.pool,
         transport: &backend.transport,
         rule: &RULE,
         head: &head,
-        content: &Content::NONE,
+        content: &RequestContent::NONE,
         downstream,
         is_tunnel: false,
         started: Instant::now(),
     };
 
-    let mut attempts = Attempts::default();
+    let mut attempts = AttemptSummary::default();
     let response = call.exchange(&mut attempts).await.map_err(|reason| {
         let why = attempts.cause.as_deref().unwrap_or(reason.meaning());
-        Refusal::new(Reason::AuthUnavailable, format!("{} has not answered: {why}", backend.name))
+        AuthRefusal::new(Reason::AuthUnavailable, format!("{} has not answered: {why}", backend.name))
     })?;
 
     let status = response.status();
@@ -95,7 +95,7 @@ pub(crate) async fn ask(
 
     let cause = format!("{} has answered {status}", backend.name);
     if status.is_server_error() {
-        return Err(Refusal::new(Reason::AuthUnavailable, cause));
+        return Err(AuthRefusal::new(Reason::AuthUnavailable, cause));
     }
 
     let rule_sign_in = || {
@@ -107,14 +107,14 @@ pub(crate) async fn ask(
     {
         let mut redirect = local_response_with(Reason::SignIn, header::LOCATION, location?);
         append_cookies(&mut redirect, cookies(response.headers()));
-        return Err(Refusal::new(redirect, cause));
+        return Err(AuthRefusal::new(redirect, cause));
     }
 
-    let mut response = response.map(Source::Backend);
+    let mut response = response.map(BodySource::Backend);
     if head.method == Method::HEAD {
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
-    Err(Refusal::new(with_reason(response, Reason::AuthRefused), cause))
+    Err(AuthRefusal::new(with_reason(response, Reason::AuthRefused), cause))
 }
 
 /// The sign-in page with the return URL. A page at a path gets a path, because oauth2-proxy ignores a URL by default.
@@ -139,7 +139,7 @@ fn original_url(request: &Parts, client_headers: &HeaderMap) -> String {
 
 fn subrequest(
     auth: &ForwardAuth,
-    backend: &Backend,
+    backend: &CompiledBackend,
     request: &Parts,
     client_headers: HeaderMap,
     url: &str,
@@ -167,7 +167,7 @@ fn subrequest(
     Ok(head)
 }
 
-async fn read_permission(auth: &ForwardAuth, response: Response<Box<Download>>) -> Permission {
+async fn read_permission(auth: &ForwardAuth, response: Response<Box<DownloadBody>>) -> AuthPermission {
     let (head, body) = response.into_parts();
     let _ = timeout(DRAIN_TIMEOUT, Limited::new(body, MAX_DRAIN_BYTES).collect()).await;
 
@@ -177,7 +177,7 @@ async fn read_permission(auth: &ForwardAuth, response: Response<Box<Download>>) 
             identity.append(name.0.clone(), value.clone());
         }
     }
-    Permission { identity, cookies: cookies(&head.headers) }
+    AuthPermission { identity, cookies: cookies(&head.headers) }
 }
 
 fn cookies(response: &HeaderMap) -> Vec<HeaderValue> {

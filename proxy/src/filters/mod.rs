@@ -8,13 +8,13 @@ mod passwords;
 mod refusal;
 mod tokens;
 
-pub(crate) use cache::{CacheKey, CacheStatus, Lookup, SharedCache};
+pub(crate) use cache::{CacheKey, CacheLookup, CacheStatus, SharedCache};
 pub(crate) use compress::{compress, must_ask_for_whole};
 pub(crate) use faults::injected_faults;
-pub(crate) use forward_auth::Permission;
-pub(crate) use passwords::Passwords;
-pub(crate) use refusal::Refusal;
-pub(crate) use tokens::Issuers;
+pub(crate) use forward_auth::AuthPermission;
+pub(crate) use passwords::PasswordChecker;
+pub(crate) use refusal::AuthRefusal;
+pub(crate) use tokens::TokenIssuers;
 
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;

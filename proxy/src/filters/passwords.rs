@@ -16,7 +16,7 @@ use overlay_routes::rule::HtpasswdUser;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
-use super::refusal::Refusal;
+use super::refusal::AuthRefusal;
 use crate::digest;
 
 /// The most checks that wait.
@@ -27,14 +27,14 @@ const MAX_WAITING_PER_CLIENT: usize = 32;
 const MAX_KNOWN: usize = 16_384;
 
 #[derive(Debug)]
-pub(crate) struct Passwords {
+pub(crate) struct PasswordChecker {
     /// Hashes of right passwords together with their stored hashes.
     known: Mutex<HashSet<String>>,
-    waiting: Mutex<Vec<Weak<Check>>>,
+    waiting: Mutex<Vec<Weak<PendingCheck>>>,
     worker: Arc<Semaphore>,
 }
 
-impl Default for Passwords {
+impl Default for PasswordChecker {
     fn default() -> Self {
         Self { known: Mutex::default(), waiting: Mutex::default(), worker: Arc::new(Semaphore::new(1)) }
     }
@@ -42,13 +42,13 @@ impl Default for Passwords {
 
 /// A place in the queue. The requests of one client that have the same credentials share it.
 #[derive(Debug)]
-struct Check {
+struct PendingCheck {
     client: IpAddr,
     key: String,
     is_right: OnceCell<bool>,
 }
 
-impl Passwords {
+impl PasswordChecker {
     /// The name of the user whose password a request has.
     pub(crate) async fn check(
         &self,
@@ -56,10 +56,10 @@ impl Passwords {
         realm: &str,
         headers: &HeaderMap,
         client: IpAddr,
-    ) -> Result<HeaderValue, Refusal> {
-        let missing = || Refusal::of_password(realm, "the request has no password, or several");
-        let malformed = || Refusal::of_password(realm, "the credentials are not NAME:PASSWORD in Base64");
-        let unknown_user = || Refusal::of_password(realm, "the user is not in `basic_auth`");
+    ) -> Result<HeaderValue, AuthRefusal> {
+        let missing = || AuthRefusal::of_password(realm, "the request has no password, or several");
+        let malformed = || AuthRefusal::of_password(realm, "the credentials are not NAME:PASSWORD in Base64");
+        let unknown_user = || AuthRefusal::of_password(realm, "the user is not in `basic_auth`");
 
         let encoded = super::credentials(headers, "Basic").ok_or_else(missing)?;
         let credentials = STANDARD.decode(encoded).map_err(|_| malformed())?;
@@ -76,7 +76,7 @@ impl Passwords {
             let check = self.enqueue(client_key(client), key)?;
             let verifying = || self.verify(&check.key, password, hash, user.is_some());
             if !*check.is_right.get_or_init(verifying).await && user.is_some() {
-                return Err(Refusal::of_password(realm, "the password is wrong"));
+                return Err(AuthRefusal::of_password(realm, "the password is wrong"));
             }
         }
 
@@ -96,7 +96,7 @@ impl Passwords {
         known.insert(key);
     }
 
-    fn enqueue(&self, client: IpAddr, key: String) -> Result<Arc<Check>, Reason> {
+    fn enqueue(&self, client: IpAddr, key: String) -> Result<Arc<PendingCheck>, Reason> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|check| check.strong_count() > 0);
 
@@ -111,7 +111,7 @@ impl Passwords {
             return Err(Reason::ProxyBusy);
         }
 
-        let check = Arc::new(Check { client, key, is_right: OnceCell::new() });
+        let check = Arc::new(PendingCheck { client, key, is_right: OnceCell::new() });
         waiting.push(Arc::downgrade(&check));
         Ok(check)
     }

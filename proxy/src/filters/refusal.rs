@@ -4,15 +4,15 @@ use hyper::header::{self, HeaderValue};
 use overlay_routes::Reason;
 use overlay_routes::jwt::JwtRejection;
 
-use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
+use crate::response::{BodySource, EarlyResponse, ProxyResponse, local_response};
 
 /// The response for the client, and the cause for the access log and `tap`. Neither quotes credentials.
-pub(crate) struct Refusal {
+pub(crate) struct AuthRefusal {
     pub(crate) response: EarlyResponse,
     pub(crate) cause: Option<String>,
 }
 
-impl Refusal {
+impl AuthRefusal {
     pub(crate) fn new(response: impl Into<EarlyResponse>, cause: impl ToString) -> Self {
         Self { response: response.into(), cause: Some(cause.to_string()) }
     }
@@ -31,12 +31,12 @@ impl Refusal {
         };
 
         let mut response = challenge(format!("Bearer realm=\"{realm}\"{error}"));
-        *response.body_mut() = Source::Memory(format!("{}: {rejection}\n", Reason::Unauthenticated.name()).into());
+        *response.body_mut() = BodySource::Memory(format!("{}: {rejection}\n", Reason::Unauthenticated.name()).into());
         Self::new(response, rejection)
     }
 }
 
-impl From<Reason> for Refusal {
+impl From<Reason> for AuthRefusal {
     fn from(reason: Reason) -> Self {
         Self { response: reason.into(), cause: None }
     }

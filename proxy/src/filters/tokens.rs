@@ -14,10 +14,10 @@ use overlay_routes::values::Url;
 use parking_lot::Mutex;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
-use super::refusal::Refusal;
+use super::refusal::AuthRefusal;
 use crate::clock::{now_ms, unix_ms};
 use crate::status::problem;
-use crate::upstream::{Fetcher, Trust};
+use crate::upstream::{FetchTrust, HttpFetcher};
 
 /// 2024-01-01. A clock before that has not been set since the machine booted.
 const EARLIEST_UNIX: u64 = 1_704_067_200;
@@ -33,23 +33,23 @@ const ALGORITHMS: [&str; 10] =
 
 /// The issuers' keys, by URL and by the servers that may supply them.
 #[derive(Debug, Default)]
-pub(crate) struct Issuers(Mutex<BTreeMap<(String, Trust), Arc<Issuer>>>);
+pub(crate) struct TokenIssuers(Mutex<BTreeMap<(String, FetchTrust), Arc<TokenIssuer>>>);
 
 #[derive(Debug, Default)]
-struct Issuer {
-    cached: Mutex<Known>,
+struct TokenIssuer {
+    cached: Mutex<CachedKeys>,
     fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct CachedKeys {
     keys: Option<Arc<JwtKeySet>>,
     fetched_ms: u64,
     tried_ms: u64,
     failure: Option<String>,
 }
 
-impl Issuers {
+impl TokenIssuers {
     /// The headers for the backend, if the request has a valid token. `hosts` may supply the keys.
     pub(crate) async fn check(
         &self,
@@ -57,9 +57,9 @@ impl Issuers {
         realm: &str,
         hosts: Option<&[String]>,
         headers: &HeaderMap,
-        fetcher: &'static Fetcher,
-    ) -> Result<HeaderMap, Refusal> {
-        let refuse = |rejection| Refusal::of_token(realm, rejection);
+        fetcher: &'static HttpFetcher,
+    ) -> Result<HeaderMap, AuthRefusal> {
+        let refuse = |rejection| AuthRefusal::of_token(realm, rejection);
         let token = bearer_token(headers).map_err(refuse)?;
         let unix_now = unix_ms() / 1000;
         if unix_now < EARLIEST_UNIX {
@@ -68,7 +68,7 @@ impl Issuers {
         jwt.check_claims(&token, unix_now).map_err(refuse)?;
 
         let fetched = match &jwt.keys_url {
-            Some(url) => Some(self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await?),
+            Some(url) => Some(self.keys(url, FetchTrust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await?),
             None => None,
         };
         let keys = jwt.keys.as_ref().or(fetched.as_deref()).ok_or(Reason::AuthUnavailable)?;
@@ -80,12 +80,12 @@ impl Issuers {
     async fn keys(
         &self,
         url: &Url,
-        trust: Trust,
+        trust: FetchTrust,
         token: &UnverifiedToken<'_>,
-        fetcher: &'static Fetcher,
-    ) -> Result<Arc<JwtKeySet>, Refusal> {
+        fetcher: &'static HttpFetcher,
+    ) -> Result<Arc<JwtKeySet>, AuthRefusal> {
         let issuer = Arc::clone(self.0.lock().entry((url.0.to_string(), trust.clone())).or_default());
-        let Known { keys, fetched_ms, tried_ms, .. } = issuer.cached.lock().clone();
+        let CachedKeys { keys, fetched_ms, tried_ms, .. } = issuer.cached.lock().clone();
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
         let age = KeyAge::of(now_ms().saturating_sub(fetched_ms), now_ms().saturating_sub(tried_ms));
         let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || age != KeyAge::Fresh);
@@ -108,8 +108,8 @@ impl Issuers {
 
         // The request waits for the fetch in flight, if there is one.
         drop(issuer.fetching.lock().await);
-        let Known { keys, failure, .. } = issuer.cached.lock().clone();
-        keys.ok_or_else(|| Refusal {
+        let CachedKeys { keys, failure, .. } = issuer.cached.lock().clone();
+        keys.ok_or_else(|| AuthRefusal {
             response: Reason::AuthUnavailable.into(),
             cause: failure.map(|why| format!("the keys cannot be fetched: {why}")),
         })
@@ -148,8 +148,8 @@ impl Issuers {
     }
 }
 
-impl Issuer {
-    async fn fetch(&self, url: Url, trust: &Trust, fetcher: &Fetcher) {
+impl TokenIssuer {
+    async fn fetch(&self, url: Url, trust: &FetchTrust, fetcher: &HttpFetcher) {
         let body = fetcher.get(url.0, trust).await;
         let keys = body.and_then(|body| {
             JwtKeySet::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why))

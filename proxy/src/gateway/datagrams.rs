@@ -13,10 +13,10 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 
 use crate::clock::now_ms;
-use crate::observe::Event;
-use crate::shared::Shared;
+use crate::observe::ProxyEvent;
+use crate::shared::SharedState;
 use crate::tables::PortKey;
-use crate::upstream::Instance;
+use crate::upstream::UpstreamInstance;
 
 /// The most clients of one port. Beyond that, the quarter that has been silent for longest is forgotten.
 const MAX_CLIENTS: usize = 8192;
@@ -25,16 +25,16 @@ const IDLE_MS: u64 = 120_000;
 const SWEEP_EVERY: Duration = Duration::from_secs(5);
 const MAX_DATAGRAM_BYTES: usize = 65_535;
 
-struct Session {
+struct UdpSession {
     socket: Arc<UdpSocket>,
-    instance: Arc<Instance>,
+    instance: Arc<UpstreamInstance>,
     /// The id of the site that has chosen it.
     site: u64,
     used_ms: Arc<AtomicU64>,
     replies: JoinHandle<()>,
 }
 
-impl Drop for Session {
+impl Drop for UdpSession {
     fn drop(&mut self) {
         self.replies.abort();
     }
@@ -51,8 +51,8 @@ pub(super) fn bind(port: u16) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-pub(super) async fn serve(shared: &'static Shared, socket: UdpSocket, port: u16) {
-    let (socket, mut sessions) = (Arc::new(socket), HashMap::<SocketAddr, Session>::new());
+pub(super) async fn serve(shared: &'static SharedState, socket: UdpSocket, port: u16) {
+    let (socket, mut sessions) = (Arc::new(socket), HashMap::<SocketAddr, UdpSession>::new());
     let (mut buffer, mut sweep) = (vec![0; MAX_DATAGRAM_BYTES], tokio::time::interval(SWEEP_EVERY));
     loop {
         let received = tokio::select! {
@@ -66,21 +66,21 @@ pub(super) async fn serve(shared: &'static Shared, socket: UdpSocket, port: u16)
         let session = session_of((shared, &socket, port), &mut sessions, client);
         // A full buffer loses the datagram, as a router would.
         let sent = session.and_then(|it| socket2::SockRef::from(&*it.socket).send(&buffer[..length]).ok());
-        shared.observers.general.add(Event::DatagramLost, sent.is_none().into());
+        shared.observers.general.add(ProxyEvent::DatagramLost, sent.is_none().into());
     }
 }
 
 /// The session of a client. It is made anew when its instance has left its Service or the route has changed.
 fn session_of<'a>(
-    (shared, listener, port): (&Shared, &Arc<UdpSocket>, u16),
-    sessions: &'a mut HashMap<SocketAddr, Session>,
+    (shared, listener, port): (&SharedState, &Arc<UdpSocket>, u16),
+    sessions: &'a mut HashMap<SocketAddr, UdpSession>,
     client: SocketAddr,
-) -> Option<&'a Session> {
+) -> Option<&'a UdpSession> {
     let (tables, now_ms) = (shared.tables.load(), now_ms());
     let compiled = tables.listeners.nameless_site(PortKey::Udp(port))?;
     let rule = compiled.site.rules.first().filter(|rule| rule.admits(client.ip().to_canonical()))?;
     let plan = compiled.plans.first().filter(|plan| plan.refusal.is_none())?;
-    let is_current = |it: &Session| it.site == compiled.id && it.instance.is_listed.load(Relaxed);
+    let is_current = |it: &UdpSession| it.site == compiled.id && it.instance.is_listed.load(Relaxed);
     if !sessions.get(&client).is_some_and(|it| is_current(it) && !it.replies.is_finished()) {
         let instance = plan.backends.get(rule.to.choose(fastrand::u32(..)))?.pool.choose(&[], now_ms).ok()?;
         if sessions.len() >= MAX_CLIENTS {
@@ -89,7 +89,7 @@ fn session_of<'a>(
         }
         let (socket, used_ms) = (Arc::new(connect(instance.address).ok()?), Arc::<AtomicU64>::default());
         let replies = tokio::spawn(reply((Arc::clone(&socket), Arc::clone(listener)), client, Arc::clone(&used_ms)));
-        sessions.insert(client, Session { socket, instance, site: compiled.id, used_ms, replies });
+        sessions.insert(client, UdpSession { socket, instance, site: compiled.id, used_ms, replies });
     }
     sessions.get(&client).inspect(|session| session.used_ms.store(now_ms, Relaxed))
 }

@@ -17,10 +17,10 @@ use overlay_routes::gateway::authorities;
 use tokio::runtime::Handle;
 
 use super::dial::{TlsStream, dial};
-use super::ports::Ports;
-use crate::clients::Deployment;
+use super::ports::OpenPorts;
+use crate::clients::DeploymentKind;
 use crate::clock::now_ms;
-use crate::shared::{Shared, Stage};
+use crate::shared::{ProcessStage, SharedState};
 use crate::status::MAX_SHOWN;
 use crate::tables::{FailureReport, GatewayCompiler};
 use crate::tls;
@@ -35,7 +35,7 @@ const MAX_SERIES: usize = 2048;
 
 /// The controller's address, and the credentials of both sides.
 #[derive(Debug)]
-pub(crate) struct Controller {
+pub(crate) struct ControllerSettings {
     pub(crate) address: SocketAddr,
     /// Its certificate, in PEM.
     pub(crate) certificate: String,
@@ -43,20 +43,25 @@ pub(crate) struct Controller {
     pub(crate) token: PathBuf,
 }
 
-struct Follower {
-    shared: &'static Shared,
-    controller: Controller,
+struct ControllerFollower {
+    shared: &'static SharedState,
+    controller: ControllerSettings,
     compiler: GatewayCompiler,
-    ports: Ports,
+    ports: OpenPorts,
     /// The failures since the last update.
     failures: u32,
 }
 
 /// Keeps the tables up to date for as long as the process lives.
-pub(super) fn follow(shared: &'static Shared, controller: Controller) -> io::Result<()> {
+pub(super) fn follow(shared: &'static SharedState, controller: ControllerSettings) -> io::Result<()> {
     let runtime = Handle::current();
-    let follower =
-        Follower { shared, controller, compiler: GatewayCompiler::default(), ports: Ports::default(), failures: 0 };
+    let follower = ControllerFollower {
+        shared,
+        controller,
+        compiler: GatewayCompiler::default(),
+        ports: OpenPorts::default(),
+        failures: 0,
+    };
 
     thread::Builder::new().name("tables".into()).spawn(move || {
         // New listeners are served by tasks of this runtime.
@@ -66,7 +71,7 @@ pub(super) fn follow(shared: &'static Shared, controller: Controller) -> io::Res
     Ok(())
 }
 
-impl Follower {
+impl ControllerFollower {
     fn run(mut self) {
         let mut last_logged = String::new();
 
@@ -91,7 +96,7 @@ impl Follower {
     }
 
     fn connect(&self) -> Result<TlsStream> {
-        let Controller { address, certificate, token } = &self.controller;
+        let ControllerSettings { address, certificate, token } = &self.controller;
         let token = std::fs::read_to_string(token).with_context(|| format!("cannot read {}", token.display()))?;
         let trusted = authorities(certificate).map_err(|why| anyhow!("its certificate: {why}"))?;
 
@@ -130,11 +135,11 @@ impl Follower {
         let tables = Arc::new(self.compiler.compile(update, &shared.tables.load(), now_ms()));
         shared.activate(Arc::clone(&tables));
         let port_problems = self.ports.follow(shared, &tables);
-        shared.enter(Stage::Serving);
+        shared.enter(ProcessStage::Serving);
         self.compiler.sweep(now_ms());
 
         let upstreams = FailureReport::of_gateway(&tables, now_ms());
-        let overload = shared.clients.problems(Deployment::Gateway, &tables.settings);
+        let overload = shared.clients.problems(DeploymentKind::Gateway, &tables.settings);
         let problems = self.compiler.problems().chain(port_problems).chain(overload).chain(shared.issuers.problems());
         let problems: Vec<_> = problems.chain(shared.fallbacks()).chain(upstreams.problems).take(MAX_SHOWN).collect();
         shared.status.set_problems("tables", problems.clone());

@@ -7,13 +7,13 @@ use overlay_monitoring::PrometheusPage;
 
 use crate::clock::now_ms;
 use crate::observe::RouteTotals;
-use crate::shared::Shared;
+use crate::shared::SharedState;
 
 /// The silence after which the controller counts as lost. It sends an update at least every two seconds.
 const MAX_SILENCE_MS: u64 = 10_000;
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-pub(super) fn page(shared: &Shared) -> PrometheusPage {
+pub(super) fn page(shared: &SharedState) -> PrometheusPage {
     let mut page = PrometheusPage::default();
     add_requests(&mut page, &shared.observers.routes.totals());
 

@@ -18,10 +18,10 @@ use overlay_routes::gateway::READY_PORT;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::feed::Controller;
-use crate::clients::{ConnectionLimit, Refused};
-use crate::observe::Exporter;
-use crate::shared::{Shared, Stage};
+pub(crate) use self::feed::ControllerSettings;
+use crate::clients::{ConnectionLimit, UnloggedRefusals};
+use crate::observe::SpanExporter;
+use crate::shared::{ProcessStage, SharedState};
 
 /// How long connections are still accepted once the readiness probe fails. A node without a ready pod sends them to any
 /// deleted pod that counts as serving, however long ago that was deleted.
@@ -35,9 +35,9 @@ const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(5);
 
 /// Serves until `stop` ends, accepts connections for `shutdown_delay` while nodes and balancers still send them, and then finishes them.
 pub(crate) async fn run(
-    shared: &'static Shared,
-    controller: Controller,
-    exporter: Exporter,
+    shared: &'static SharedState,
+    controller: ControllerSettings,
+    exporter: SpanExporter,
     shutdown_delay: Duration,
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
@@ -49,7 +49,7 @@ pub(crate) async fn run(
     }
 
     // The port for probes has closed with the metrics.
-    if shared.has_reached(Stage::Serving) {
+    if shared.has_reached(ProcessStage::Serving) {
         sleep(UNREADY).await;
     }
     drain(shared).await;
@@ -57,8 +57,8 @@ pub(crate) async fn run(
 }
 
 async fn serve_until(
-    shared: &'static Shared,
-    exporter: Exporter,
+    shared: &'static SharedState,
+    exporter: SpanExporter,
     shutdown_delay: Duration,
     stop: impl Future<Output = ()>,
 ) {
@@ -66,15 +66,15 @@ async fn serve_until(
         () = stop => {}
         () = exporter.run(&shared.fetcher, &shared.status, || shared.tables.load().collector()) => {}
     }
-    if shared.has_reached(Stage::Serving) {
+    if shared.has_reached(ProcessStage::Serving) {
         // Other pods serve on, so busy clients are told in an answer to connect anew.
-        shared.enter(Stage::Leaving);
+        shared.enter(ProcessStage::Leaving);
         sleep(shutdown_delay).await;
     }
 }
 
-async fn drain(shared: &Shared) {
-    shared.enter(Stage::Replaced);
+async fn drain(shared: &SharedState) {
+    shared.enter(ProcessStage::Replaced);
     let drained = async {
         while shared.clients.connections.load(Relaxed) > 0 || shared.observers.unwritten.load(Relaxed) > 0 {
             sleep(Duration::from_millis(50)).await;
@@ -85,13 +85,13 @@ async fn drain(shared: &Shared) {
     }
 }
 
-async fn serve_metrics(shared: &Shared) -> Result<()> {
+async fn serve_metrics(shared: &SharedState) -> Result<()> {
     let listener = open_ready_port(shared).await?;
     match overlay_monitoring::serve(listener, || metrics::page(shared)).await {}
 }
 
 /// Accepts the kubelet's connections to a pod of the mesh, whose metrics overlayd serves.
-pub(crate) async fn answer_probes(shared: &Shared) -> Result<()> {
+pub(crate) async fn answer_probes(shared: &SharedState) -> Result<()> {
     let listener = open_ready_port(shared).await?;
     loop {
         if listener.accept().await.is_err() {
@@ -101,8 +101,8 @@ pub(crate) async fn answer_probes(shared: &Shared) -> Result<()> {
 }
 
 /// Waits until the first routes are active, because the kubelet takes the open port for readiness.
-async fn open_ready_port(shared: &Shared) -> Result<TcpListener> {
-    shared.reach(Stage::Serving).await;
+async fn open_ready_port(shared: &SharedState) -> Result<TcpListener> {
+    shared.reach(ProcessStage::Serving).await;
     let listener = crate::serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, READY_PORT)))?;
     rustix::net::listen(&listener, PROBE_BACKLOG)?;
     listener.set_nonblocking(true)?;
@@ -110,10 +110,10 @@ async fn open_ready_port(shared: &Shared) -> Result<TcpListener> {
 }
 
 /// A refused client sees only a closed connection, so the log has to say why.
-async fn log_refusals(shared: &Shared) -> Infallible {
+async fn log_refusals(shared: &SharedState) -> Infallible {
     loop {
         sleep(LOG_REFUSALS_EVERY).await;
-        for Refused { limit, first_client, count } in shared.clients.refusals.take_unlogged() {
+        for UnloggedRefusals { limit, first_client, count } in shared.clients.refusals.take_unlogged() {
             let next = match limit {
                 ConnectionLimit::Client => {
                     "raise the chart's value gateway.proxy.max_client_connections, or list a load balancer in \

@@ -11,17 +11,17 @@ use tokio::task::AbortHandle;
 
 use super::datagrams;
 use crate::serve::{self, ListenerKind};
-use crate::shared::Shared;
+use crate::shared::SharedState;
 use crate::status::problem;
-use crate::tables::{PortKey, Tables};
+use crate::tables::{ActiveTables, PortKey};
 
 /// The task of each open port.
 #[derive(Debug, Default)]
-pub(super) struct Ports(BTreeMap<PortKey, AbortHandle>);
+pub(super) struct OpenPorts(BTreeMap<PortKey, AbortHandle>);
 
-impl Ports {
+impl OpenPorts {
     /// Makes the open ports those of the tables. One that cannot be opened is tried again at the next call.
-    pub(super) fn follow(&mut self, shared: &'static Shared, tables: &Tables) -> Vec<Problem> {
+    pub(super) fn follow(&mut self, shared: &'static SharedState, tables: &ActiveTables) -> Vec<Problem> {
         let desired: Vec<PortKey> = tables.listeners.ports().collect();
         self.0.retain(|key, task| desired.contains(key) || (task.abort(), false).1);
         let mut problems = Vec::new();
@@ -40,7 +40,7 @@ impl Ports {
     }
 }
 
-fn open(shared: &'static Shared, key: PortKey) -> Result<AbortHandle> {
+fn open(shared: &'static SharedState, key: PortKey) -> Result<AbortHandle> {
     let task = match key {
         PortKey::Udp(port) => tokio::spawn(datagrams::serve(shared, datagrams::bind(port)?, port)),
         PortKey::Tcp(port) => {

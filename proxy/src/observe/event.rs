@@ -1,7 +1,7 @@
 //! The events that the metrics count. "Events" in `docs/reference/proxy.md` explains each.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Event {
+pub(crate) enum ProxyEvent {
     Retry,
     Ejection,
     CacheHit,
@@ -21,7 +21,7 @@ pub(crate) enum Event {
     SpanLost,
 }
 
-impl Event {
+impl ProxyEvent {
     /// Its label in the metrics.
     pub(super) fn name(self) -> &'static str {
         match self {

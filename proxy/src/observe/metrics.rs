@@ -9,20 +9,20 @@ use overlay_control::api::{SiteStats, WAIT_BOUNDS_MS};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
 
-use super::event::Event;
+use super::event::ProxyEvent;
 
 #[derive(Debug, Default)]
-pub(crate) struct Series {
+pub(crate) struct MetricSeries {
     has_updates: AtomicBool,
     statuses: [AtomicU64; 5],
     latencies: [AtomicU64; WAIT_BOUNDS_MS.len() + 1],
     latency_us: AtomicU64,
     sent_bytes: AtomicU64,
     reasons: Mutex<BTreeMap<Reason, u64>>,
-    events: Mutex<BTreeMap<Event, u64>>,
+    events: Mutex<BTreeMap<ProxyEvent, u64>>,
 }
 
-impl Series {
+impl MetricSeries {
     pub(crate) fn count_response(&self, status: u16, reason: Option<Reason>, latency_us: u64) {
         self.statuses[usize::from(status / 100).clamp(1, 5) - 1].fetch_add(1, Relaxed);
         self.latencies[WAIT_BOUNDS_MS.iter().take_while(|ms| **ms * 1000 < latency_us).count()].fetch_add(1, Relaxed);
@@ -38,11 +38,11 @@ impl Series {
         self.has_updates.store(true, Relaxed);
     }
 
-    pub(crate) fn count(&self, event: Event) {
+    pub(crate) fn count(&self, event: ProxyEvent) {
         self.add(event, 1);
     }
 
-    pub(crate) fn add(&self, event: Event, times: u64) {
+    pub(crate) fn add(&self, event: ProxyEvent, times: u64) {
         if times > 0 {
             *self.events.lock().entry(event).or_default() += times;
             self.has_updates.store(true, Relaxed);
@@ -81,14 +81,14 @@ impl Series {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Metrics {
-    series: Mutex<BTreeMap<(String, String), Arc<Series>>>,
+pub(crate) struct MetricsRegistry {
+    series: Mutex<BTreeMap<(String, String), Arc<MetricSeries>>>,
     /// The sums of the events that have been taken. It is locked before `series`.
     taken_events: Mutex<BTreeMap<String, u64>>,
 }
 
-impl Metrics {
-    pub(crate) fn series(&self, site: &str, service: &str) -> Arc<Series> {
+impl MetricsRegistry {
+    pub(crate) fn series(&self, site: &str, service: &str) -> Arc<MetricSeries> {
         Arc::clone(self.series.lock().entry((site.to_owned(), service.to_owned())).or_default())
     }
 

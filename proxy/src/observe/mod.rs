@@ -7,9 +7,9 @@ mod routes;
 mod sinks;
 mod spans;
 
-pub(crate) use event::Event;
-pub(crate) use metrics::Series;
-pub(crate) use record::Record;
+pub(crate) use event::ProxyEvent;
+pub(crate) use metrics::MetricSeries;
+pub(crate) use record::RequestRecord;
 pub(crate) use routes::RouteTotals;
-pub(crate) use sinks::{Interest, Observers};
-pub(crate) use spans::{Collector, Exporter, SpanIds};
+pub(crate) use sinks::{RequestObservers, SinkInterest};
+pub(crate) use spans::{OtlpCollector, SpanExporter, SpanIds};

@@ -8,38 +8,38 @@ use overlay_control::api::RequestLine;
 use overlay_routes::{Reason, Rule};
 use tokio::time::Instant;
 
-use super::metrics::Series;
-use super::sinks::{Interest, Observers};
+use super::metrics::MetricSeries;
+use super::sinks::{RequestObservers, SinkInterest};
 use crate::clock::unix_ms;
 
 #[derive(Debug)]
-pub(crate) struct Record {
-    observers: &'static Observers,
+pub(crate) struct RequestRecord {
+    observers: &'static RequestObservers,
     pub(crate) started: Instant,
-    series: Option<Arc<Series>>,
+    series: Option<Arc<MetricSeries>>,
     /// The counters of its route or Ingress, at a Gateway.
-    route: Option<Arc<Series>>,
+    route: Option<Arc<MetricSeries>>,
     has_response: bool,
     /// The reason, if the proxy responds itself.
     pub(crate) reason: Option<Reason>,
     pub(crate) sent_bytes: u64,
     /// Its details, only if somebody wants them.
-    details: Option<Box<Details>>,
+    details: Option<Box<RequestDetails>>,
 }
 
 #[derive(Debug)]
-struct Details {
+struct RequestDetails {
     line: RequestLine,
-    interest: Interest,
+    interest: SinkInterest,
 }
 
-impl Record {
-    pub(crate) fn new(observers: &'static Observers, started: Instant, interest: Interest) -> Self {
+impl RequestRecord {
+    pub(crate) fn new(observers: &'static RequestObservers, started: Instant, interest: SinkInterest) -> Self {
         let needs_details = interest.is_logged || interest.is_tapped || interest.is_audited || interest.span.is_some();
         let details = needs_details.then(|| {
             let at = Some(Timestamp::from_unix_ms(unix_ms()));
             let trace_id = interest.span.map(|ids| ids.trace_id());
-            Box::new(Details { line: RequestLine { at, trace_id, ..RequestLine::default() }, interest })
+            Box::new(RequestDetails { line: RequestLine { at, trace_id, ..RequestLine::default() }, interest })
         });
         Self {
             observers,
@@ -67,7 +67,7 @@ impl Record {
         }
     }
 
-    pub(crate) fn count_under(&mut self, series: &Arc<Series>) {
+    pub(crate) fn count_under(&mut self, series: &Arc<MetricSeries>) {
         self.series = Some(Arc::clone(series));
     }
 
@@ -76,11 +76,11 @@ impl Record {
         self.route = self.observers.routes.of(rule);
     }
 
-    fn route_series(&self) -> Option<&Series> {
+    fn route_series(&self) -> Option<&MetricSeries> {
         self.route.as_deref().or(self.observers.routes.rest())
     }
 
-    pub(crate) fn series(&self) -> &Series {
+    pub(crate) fn series(&self) -> &MetricSeries {
         self.series.as_ref().unwrap_or(&self.observers.general)
     }
 
@@ -108,7 +108,7 @@ impl Record {
     }
 }
 
-impl Drop for Record {
+impl Drop for RequestRecord {
     fn drop(&mut self) {
         if !self.has_response {
             self.refuse(Reason::ClientLeft);
@@ -119,7 +119,7 @@ impl Drop for Record {
         }
 
         if let Some(details) = self.details.take() {
-            let Details { mut line, interest } = *details;
+            let RequestDetails { mut line, interest } = *details;
             line.sent_bytes = self.sent_bytes;
             line.duration_us = self.started.elapsed().as_micros() as u64;
             self.observers.deliver(Box::new(line), interest);

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use overlay_control::api::SiteStats;
 use overlay_routes::Rule;
 
-use super::metrics::Series;
+use super::metrics::MetricSeries;
 
 /// The most objects with counters of their own. Each takes about 3 kB of the page.
 const MAX_ROUTES: usize = 4096;
@@ -17,9 +17,9 @@ const MAX_ROUTES: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct RouteMetrics {
     /// By `KIND NAMESPACE/NAME`.
-    by_object: ArcSwap<HashMap<Box<str>, Arc<Series>>>,
+    by_object: ArcSwap<HashMap<Box<str>, Arc<MetricSeries>>>,
     /// The counters of all other requests. Only a Gateway's proxy has them.
-    rest: OnceLock<Series>,
+    rest: OnceLock<MetricSeries>,
 }
 
 /// Everything that has been counted for one object. The names are empty for the other requests.
@@ -34,7 +34,7 @@ pub(crate) struct RouteTotals {
 impl RouteMetrics {
     /// Keeps counters for the objects of these rules, and for no others.
     pub(crate) fn follow<'a>(&self, rules: impl Iterator<Item = &'a Rule>) {
-        self.rest.get_or_init(Series::default);
+        self.rest.get_or_init(MetricSeries::default);
         let before = self.by_object.load();
         let (known, new): (Vec<_>, Vec<_>) = rules.filter_map(object_of).partition(|name| before.contains_key(*name));
 
@@ -49,7 +49,7 @@ impl RouteMetrics {
 
     /// The totals of the other requests, and of each object that has had any.
     pub(crate) fn totals(&self) -> Vec<RouteTotals> {
-        let counts = self.rest().map(Series::totals).unwrap_or_default();
+        let counts = self.rest().map(MetricSeries::totals).unwrap_or_default();
         let mut all = vec![RouteTotals { counts, ..RouteTotals::default() }];
 
         for (object, series) in self.by_object.load().iter() {
@@ -64,11 +64,11 @@ impl RouteMetrics {
         all
     }
 
-    pub(super) fn of(&self, rule: &Rule) -> Option<Arc<Series>> {
+    pub(super) fn of(&self, rule: &Rule) -> Option<Arc<MetricSeries>> {
         self.by_object.load().get(object_of(rule)?).cloned()
     }
 
-    pub(super) fn rest(&self) -> Option<&Series> {
+    pub(super) fn rest(&self) -> Option<&MetricSeries> {
         self.rest.get()
     }
 }

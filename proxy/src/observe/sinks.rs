@@ -10,10 +10,10 @@ use overlay_control::api::RequestLine;
 use overlay_routes::printable::printable_json;
 use parking_lot::Mutex;
 
-use super::event::Event;
-use super::metrics::{Metrics, Series};
+use super::event::ProxyEvent;
+use super::metrics::{MetricSeries, MetricsRegistry};
 use super::routes::RouteMetrics;
-use super::spans::{Exporter, MAX_SPANS, SpanIds};
+use super::spans::{MAX_SPANS, SpanExporter, SpanIds};
 
 /// The most lines that wait for the access log.
 const MAX_LOG_LINES: usize = 8192;
@@ -22,7 +22,7 @@ const MAX_TAP_LINES: usize = 200;
 
 /// The places that want a request's details.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Interest {
+pub(crate) struct SinkInterest {
     pub(crate) is_logged: bool,
     pub(crate) is_tapped: bool,
     /// Whether a rule on audit may ask for it to be logged.
@@ -31,11 +31,11 @@ pub(crate) struct Interest {
 }
 
 #[derive(Debug)]
-pub(crate) struct Observers {
-    pub(crate) metrics: Metrics,
+pub(crate) struct RequestObservers {
+    pub(crate) metrics: MetricsRegistry,
     pub(crate) routes: RouteMetrics,
     /// The counters of everything that has no site.
-    pub(crate) general: Arc<Series>,
+    pub(crate) general: Arc<MetricSeries>,
     /// The lines that the access log has not written yet.
     pub(crate) unwritten: Arc<AtomicU32>,
     log: SyncSender<Box<RequestLine>>,
@@ -44,33 +44,33 @@ pub(crate) struct Observers {
     spans: tokio::sync::mpsc::Sender<(SpanIds, Box<RequestLine>)>,
 }
 
-impl Observers {
-    pub(crate) fn start() -> io::Result<(Self, Exporter)> {
+impl RequestObservers {
+    pub(crate) fn start() -> io::Result<(Self, SpanExporter)> {
         let ((log, lines), (spans, finished)) =
             (mpsc::sync_channel(MAX_LOG_LINES), tokio::sync::mpsc::channel(MAX_SPANS));
-        let (metrics, unwritten) = (Metrics::default(), Arc::<AtomicU32>::default());
+        let (metrics, unwritten) = (MetricsRegistry::default(), Arc::<AtomicU32>::default());
         let general = metrics.series("", "");
         let counters = (Arc::clone(&unwritten), Arc::clone(&general));
         std::thread::Builder::new()
             .name("access-log".into())
             .spawn(move || write_log(&lines, &counters.0, &counters.1))?;
         let routes = RouteMetrics::default();
-        Ok((Self { metrics, routes, general, unwritten, log, tap: Mutex::default(), spans }, Exporter(finished)))
+        Ok((Self { metrics, routes, general, unwritten, log, tap: Mutex::default(), spans }, SpanExporter(finished)))
     }
 
-    pub(super) fn deliver(&self, line: Box<RequestLine>, interest: Interest) {
+    pub(super) fn deliver(&self, line: Box<RequestLine>, interest: SinkInterest) {
         if interest.is_tapped {
             let (lines, lost) = &mut *self.tap.lock();
             if lines.len() < MAX_TAP_LINES { lines.push(*line.clone()) } else { *lost += 1 }
         }
         if let Some(ids) = interest.span {
-            self.general.add(Event::SpanLost, self.spans.try_send((ids, line.clone())).is_err().into());
+            self.general.add(ProxyEvent::SpanLost, self.spans.try_send((ids, line.clone())).is_err().into());
         }
         if interest.is_logged {
             self.unwritten.fetch_add(1, Relaxed);
             if self.log.try_send(line).is_err() {
                 self.unwritten.fetch_sub(1, Relaxed);
-                self.general.count(Event::LogLineLost);
+                self.general.count(ProxyEvent::LogLineLost);
             }
         }
     }
@@ -81,7 +81,7 @@ impl Observers {
 }
 
 /// Writes one line of JSON for each request to standard output.
-fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general: &Series) {
+fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general: &MetricSeries) {
     // The runner of unit tests does not capture this output.
     let output: Box<dyn io::Write> = if cfg!(test) { Box::new(io::sink()) } else { Box::new(io::stdout()) };
     let mut out = BufWriter::new(output);
@@ -90,7 +90,7 @@ fn write_log(lines: &Receiver<Box<RequestLine>>, unwritten: &AtomicU32, general:
         for line in std::iter::once(first).chain(lines.try_iter().take(MAX_LOG_LINES)) {
             // A whole line in one write, because two processes share the output during an upgrade.
             let text = log_line(&line);
-            general.add(Event::LogLineLost, out.write_all(text.as_bytes()).is_err().into());
+            general.add(ProxyEvent::LogLineLost, out.write_all(text.as_bytes()).is_err().into());
             count += 1;
         }
         let _ = out.flush();

@@ -10,8 +10,8 @@ use overlay_control::api::RequestLine;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::status::{Board, problem};
-use crate::upstream::{Fetcher, Trust};
+use crate::status::{SharedStatus, problem};
+use crate::upstream::{FetchTrust, HttpFetcher};
 
 const PARENT: &str = "traceparent";
 /// The most spans that wait, and that one request to the collector carries.
@@ -61,21 +61,21 @@ fn parse(value: &HeaderValue) -> Option<(u128, u64, bool)> {
 
 /// The receiving end of finished spans.
 #[derive(Debug)]
-pub(crate) struct Exporter(pub(super) mpsc::Receiver<(SpanIds, Box<RequestLine>)>);
+pub(crate) struct SpanExporter(pub(super) mpsc::Receiver<(SpanIds, Box<RequestLine>)>);
 
-impl Exporter {
+impl SpanExporter {
     /// Sends spans to the collector that `target` names, together with this host's name.
     pub(crate) async fn run(
         mut self,
-        fetcher: &Fetcher,
-        shared_status: &Board,
-        target: impl Fn() -> Option<Collector>,
+        fetcher: &HttpFetcher,
+        shared_status: &SharedStatus,
+        target: impl Fn() -> Option<OtlpCollector>,
     ) {
         let mut batch = Vec::new();
         loop {
             let _ = tokio::time::timeout(GATHER * 10, self.0.recv_many(&mut batch, MAX_SPANS)).await;
             let spans: Vec<Value> = batch.drain(..).map(|(ids, line)| span(ids, &line)).collect();
-            let Some(Collector { url, host, trust }) = target() else {
+            let Some(OtlpCollector { url, host, trust }) = target() else {
                 shared_status.set_problems("spans", None);
                 continue;
             };
@@ -104,11 +104,11 @@ impl Exporter {
 
 /// The receiver of spans.
 #[derive(Debug)]
-pub(crate) struct Collector {
+pub(crate) struct OtlpCollector {
     pub(crate) url: Uri,
     /// This host's name.
     pub(crate) host: String,
-    pub(crate) trust: Trust,
+    pub(crate) trust: FetchTrust,
 }
 
 fn text(key: &str, value: &str) -> Value {

@@ -25,19 +25,19 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use self::options::{Options, Role};
-use self::sockets::{HttpSockets, SiteSockets, Sockets};
-use self::successor::Successor;
-use self::watchdog::Watchdog;
-use crate::certificates::{CertificateService, Parts};
-use crate::daemon::{self, Origin, Unneeded};
-use crate::gateway::{self, Controller};
-use crate::observe::{Exporter, Observers};
+use self::options::{ProcessRole, ProxyOptions};
+use self::sockets::{HttpSockets, ListeningSockets, SiteSockets};
+use self::successor::SuccessorProcess;
+use self::watchdog::SystemdWatchdog;
+use crate::certificates::{CertificateService, ServiceDependencies};
+use crate::daemon::{self, TablesOrigin, WhenUnneeded};
+use crate::gateway::{self, ControllerSettings};
+use crate::observe::{RequestObservers, SpanExporter};
 use crate::serve;
-use crate::shared::{Shared, Stage};
+use crate::shared::{ProcessStage, SharedState};
 use crate::status::problem;
-use crate::storage::Storage;
-use crate::upstream::Fetcher;
+use crate::storage::StateDirectory;
+use crate::upstream::HttpFetcher;
 
 /// How long connections may go on after a stop.
 const DRAIN_AFTER_STOP: Duration = Duration::from_secs(15);
@@ -53,7 +53,7 @@ const MAX_THREADS: usize = 8;
 /// Runs the proxy until it is stopped, replaced or no longer needed on this host.
 #[must_use]
 pub fn main(version: &'static str) -> ExitCode {
-    let options = Options::from_arg_matches(&Options::command().version(version).get_matches())
+    let options = ProxyOptions::from_arg_matches(&ProxyOptions::command().version(version).get_matches())
         .unwrap_or_else(|error| error.exit());
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
@@ -70,61 +70,61 @@ pub fn main(version: &'static str) -> ExitCode {
     }
 }
 
-fn run(options: &Options, version: &str) -> Result<()> {
+fn run(options: &ProxyOptions, version: &str) -> Result<()> {
     if let Some((address, certificate)) = options.controller.zip(options.controller_certificate.clone()) {
-        let controller = Controller { address, certificate, token: options.token.clone() };
+        let controller = ControllerSettings { address, certificate, token: options.token.clone() };
         tracing::info!(version, "overlay-proxy starts");
-        return run_threads(options, Fetcher(None), async |shared, exporter| {
+        return run_threads(options, HttpFetcher(None), async |shared, exporter| {
             let shutdown_delay = Duration::from_secs(options.shutdown_delay_seconds);
-            gateway::run(shared, controller, exporter, shutdown_delay, Stop::new()?.next()).await
+            gateway::run(shared, controller, exporter, shutdown_delay, StopSignals::new()?.next()).await
         });
     }
     // After an upgrade of the package, the link names a deleted file.
     let program = std::env::current_exe()?;
     let passed = HttpSockets::from_systemd()?;
     let sockets = match options.role() {
-        Role::Sites => site_sockets(options, passed)?,
-        Role::Mesh | Role::MeshPod => mesh_sockets(options)?,
+        ProcessRole::Sites => site_sockets(options, passed)?,
+        ProcessRole::Mesh | ProcessRole::MeshPod => mesh_sockets(options)?,
     };
-    run_threads(options, Fetcher(Some(options.socket.clone())), async |shared, exporter| {
-        Process { options, shared, sockets, program }.run(exporter, version).await
+    run_threads(options, HttpFetcher(Some(options.socket.clone())), async |shared, exporter| {
+        RunningProcess { options, shared, sockets, program }.run(exporter, version).await
     })
 }
 
 /// Gets the sockets from a predecessor or from systemd, or else opens them as root and then changes the user.
-fn site_sockets(options: &Options, from_systemd: Option<HttpSockets>) -> Result<Sockets> {
+fn site_sockets(options: &ProxyOptions, from_systemd: Option<HttpSockets>) -> Result<ListeningSockets> {
     if options.take_over {
-        return Sockets::inherit_site(successor::receive()?);
+        return ListeningSockets::inherit_site(successor::receive()?);
     }
     if let Some(host) = from_systemd {
-        return Sockets::open_site(host);
+        return ListeningSockets::open_site(host);
     }
 
     let host = HttpSockets { http: serve::listen(options.http)?, https: serve::listen(options.https)? };
     confine::enter(&options.netns)?;
-    let sockets = Sockets::open_site(host)?;
+    let sockets = ListeningSockets::open_site(host)?;
     confine::become_user(&options.user, Some(&options.state), &options.socket)?;
     Ok(sockets)
 }
 
 /// Gets the socket from a predecessor, or opens it. A proxy that root has started by hand confines itself first.
-fn mesh_sockets(options: &Options) -> Result<Sockets> {
+fn mesh_sockets(options: &ProxyOptions) -> Result<ListeningSockets> {
     if options.take_over {
-        return Sockets::inherit_mesh(successor::receive()?);
+        return ListeningSockets::inherit_mesh(successor::receive()?);
     }
 
-    if options.role() == Role::Mesh && rustix::process::geteuid().is_root() {
+    if options.role() == ProcessRole::Mesh && rustix::process::geteuid().is_root() {
         confine::enter(&options.netns)?;
         confine::become_user(&options.user, None, &options.socket)?;
     }
-    Sockets::open_mesh()
+    ListeningSockets::open_mesh()
 }
 
 /// Drops all privileges, starts the threads, and runs the process on them.
 fn run_threads(
-    options: &Options,
-    fetcher: Fetcher,
-    process: impl AsyncFnOnce(&'static Shared, Exporter) -> Result<()>,
+    options: &ProxyOptions,
+    fetcher: HttpFetcher,
+    process: impl AsyncFnOnce(&'static SharedState, SpanExporter) -> Result<()>,
 ) -> Result<()> {
     confine::drop_privileges()?;
     let threads = options.threads.map_or_else(
@@ -135,24 +135,24 @@ fn run_threads(
     let runtime =
         builder.worker_threads(threads).max_blocking_threads(16).thread_name("requests").enable_all().build()?;
 
-    let (observers, exporter) = Observers::start()?;
-    let shared = Box::leak(Box::new(Shared::new(observers, fetcher)?));
+    let (observers, exporter) = RequestObservers::start()?;
+    let shared = Box::leak(Box::new(SharedState::new(observers, fetcher)?));
     let ended = runtime.block_on(process(shared, exporter));
     runtime.shutdown_background();
     ended
 }
 
-struct Process<'a> {
-    options: &'a Options,
-    shared: &'static Shared,
-    sockets: Sockets,
+struct RunningProcess<'a> {
+    options: &'a ProxyOptions,
+    shared: &'static SharedState,
+    sockets: ListeningSockets,
     program: PathBuf,
 }
 
 /// The signals that end the process.
-struct Stop([Signal; 2]);
+struct StopSignals([Signal; 2]);
 
-impl Stop {
+impl StopSignals {
     fn new() -> Result<Self> {
         Ok(Self([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]))
     }
@@ -163,38 +163,40 @@ impl Stop {
     }
 }
 
-impl Process<'_> {
-    async fn run(self, exporter: Exporter, version: &str) -> Result<()> {
+impl RunningProcess<'_> {
+    async fn run(self, exporter: SpanExporter, version: &str) -> Result<()> {
         let shared = self.shared;
         let options = self.options;
-        let storage = Storage::new(options.state.clone());
-        let mut stop = Stop::new()?;
+        let storage = StateDirectory::new(options.state.clone());
+        let mut stop = StopSignals::new()?;
         let mut reload = signal(SignalKind::hangup())?;
 
         // Connections wait in the sockets until there are tables. A predecessor has better ones than the disk.
         let mut origin = self.follow_daemon(&storage)?;
-        let is_enough = |origin: &Origin| *origin != Origin::Nothing && (*origin != Origin::Disk || !options.take_over);
+        let is_enough = |origin: &TablesOrigin| {
+            *origin != TablesOrigin::Nothing && (*origin != TablesOrigin::Disk || !options.take_over)
+        };
         let first = tokio::select! {
             () = stop.next() => return Ok(()),
             first = origin.wait_for(is_enough) => *first?,
         };
-        if first == Origin::Unneeded {
+        if first == TablesOrigin::Unneeded {
             self.report_unneeded();
             return Ok(());
         }
 
         match &self.sockets {
-            Sockets::Site(sockets) => self.start_sites(sockets, exporter, &storage)?,
-            Sockets::Mesh(_) => self.start_mesh(exporter)?,
+            ListeningSockets::Site(sockets) => self.start_sites(sockets, exporter, &storage)?,
+            ListeningSockets::Mesh(_) => self.start_mesh(exporter)?,
         }
-        if options.role() == Role::MeshPod {
+        if options.role() == ProcessRole::MeshPod {
             tokio::spawn(gateway::answer_probes(shared));
         }
-        let reporter = Reporter::start(shared, options)?;
+        let reporter = ReporterThread::start(shared, options)?;
         tracing::info!(version, proxy = shared.tables.load().name, pid = std::process::id(), "overlay-proxy serves");
         let _ = if options.take_over { successor::report_ready() } else { sd_notify::notify(&[NotifyState::Ready]) };
 
-        let watchdog = Watchdog::start();
+        let watchdog = SystemdWatchdog::start();
         let successor = loop {
             tokio::select! {
                 () = stop.next() => break None,
@@ -212,20 +214,22 @@ impl Process<'_> {
         Ok(())
     }
 
-    fn follow_daemon(&self, storage: &Storage) -> Result<watch::Receiver<Origin>> {
+    fn follow_daemon(&self, storage: &StateDirectory) -> Result<watch::Receiver<TablesOrigin>> {
         let socket = &self.options.socket;
         Ok(match self.options.role() {
-            Role::Sites => daemon::follow_sites(self.shared, socket, storage.clone())?,
-            Role::Mesh => daemon::follow_mesh(self.shared, socket, Unneeded::End)?,
-            Role::MeshPod => daemon::follow_mesh(self.shared, socket, Unneeded::Wait)?,
+            ProcessRole::Sites => daemon::follow_sites(self.shared, socket, storage.clone())?,
+            ProcessRole::Mesh => daemon::follow_mesh(self.shared, socket, WhenUnneeded::End)?,
+            ProcessRole::MeshPod => daemon::follow_mesh(self.shared, socket, WhenUnneeded::Wait)?,
         })
     }
 
     /// Tells the log and systemd that the process ends because this host does not need it.
     fn report_unneeded(&self) {
         match self.options.role() {
-            Role::Sites => tracing::info!("this host runs no proxy; `overlayctl proxy add` names the hosts that do"),
-            Role::Mesh | Role::MeshPod => {
+            ProcessRole::Sites => {
+                tracing::info!("this host runs no proxy; `overlayctl proxy add` names the hosts that do")
+            }
+            ProcessRole::Mesh | ProcessRole::MeshPod => {
                 tracing::info!("this host needs no mesh proxy; `overlayctl service set NAME --http` changes that")
             }
         }
@@ -233,9 +237,9 @@ impl Process<'_> {
     }
 
     /// Closes the listeners, and waits for the connections that are open.
-    async fn shut_down(self, successor: Option<Successor>, stop: &mut Stop) {
+    async fn shut_down(self, successor: Option<SuccessorProcess>, stop: &mut StopSignals) {
         let shared = self.shared;
-        let is_pod = self.options.role() == Role::MeshPod;
+        let is_pod = self.options.role() == ProcessRole::MeshPod;
 
         // Another pod gets the node's new connections, once the daemon has heard this.
         if is_pod {
@@ -244,7 +248,7 @@ impl Process<'_> {
         }
 
         let is_replaced = successor.is_some() || is_pod;
-        shared.enter(if is_replaced { Stage::Replaced } else { Stage::Stopping });
+        shared.enter(if is_replaced { ProcessStage::Replaced } else { ProcessStage::Stopping });
         shared.status.change_state(|state| state.is_serving = false);
         drop(self.sockets);
 
@@ -253,9 +257,9 @@ impl Process<'_> {
     }
 
     /// Loads the certificates, and then accepts connections.
-    fn start_sites(&self, sockets: &SiteSockets, exporter: Exporter, storage: &Storage) -> Result<()> {
+    fn start_sites(&self, sockets: &SiteSockets, exporter: SpanExporter, storage: &StateDirectory) -> Result<()> {
         let shared = self.shared;
-        let parts = Parts {
+        let parts = ServiceDependencies {
             store: &shared.certificates,
             tables: &shared.tables,
             fetcher: &shared.fetcher,
@@ -276,7 +280,7 @@ impl Process<'_> {
     }
 
     /// The mesh has no certificates.
-    fn start_mesh(&self, exporter: Exporter) -> Result<()> {
+    fn start_mesh(&self, exporter: SpanExporter) -> Result<()> {
         let shared = self.shared;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let export = move || {
@@ -291,7 +295,7 @@ impl Process<'_> {
         for (listener, kind) in self.sockets.listeners() {
             tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, kind));
         }
-        shared.enter(Stage::Serving);
+        shared.enter(ProcessStage::Serving);
         shared.status.change_state(|state| {
             state.is_serving = true;
             state.ports = ports;
@@ -301,7 +305,7 @@ impl Process<'_> {
     }
 
     /// Starts a successor, and returns it if it has taken over.
-    async fn upgrade(&self) -> Option<Successor> {
+    async fn upgrade(&self) -> Option<SuccessorProcess> {
         // An order that is cut off has to be placed again, and authorities limit that.
         let latest = Instant::now() + ORDERS_FINISH;
         while !self.shared.certificates.ordering.lock().is_empty() && Instant::now() < latest {
@@ -309,7 +313,7 @@ impl Process<'_> {
         }
 
         let started = successor::start(&self.program, &self.sockets).await;
-        let unit = if self.options.role() == Role::Sites { PROXY_NAME } else { MESH_NAME };
+        let unit = if self.options.role() == ProcessRole::Sites { PROXY_NAME } else { MESH_NAME };
         let what = "the proxy was not upgraded, and the old one keeps running";
         let next = format!("read `journalctl -u {unit}`, then `systemctl reload {unit}`");
         self.shared.status.set_problems(
@@ -322,20 +326,20 @@ impl Process<'_> {
 }
 
 /// The thread that reports to the daemon.
-struct Reporter {
+struct ReporterThread {
     thread: JoinHandle<()>,
     is_ending: Arc<AtomicBool>,
 }
 
-impl Reporter {
-    fn start(shared: &'static Shared, options: &Options) -> Result<Self> {
+impl ReporterThread {
+    fn start(shared: &'static SharedState, options: &ProxyOptions) -> Result<Self> {
         let is_ending = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_ending);
         let is_last = move || flag.load(Relaxed);
 
         let thread = match options.role() {
-            Role::Sites => daemon::report(shared, &options.socket, call::proxy::Report, is_last)?,
-            Role::Mesh | Role::MeshPod => {
+            ProcessRole::Sites => daemon::report(shared, &options.socket, call::proxy::Report, is_last)?,
+            ProcessRole::Mesh | ProcessRole::MeshPod => {
                 let request = |report| call::mesh_proxy::Report { addresses: daemon::own_addresses(), report };
                 daemon::report(shared, &options.socket, request, is_last)?
             }
@@ -344,7 +348,7 @@ impl Reporter {
     }
 
     /// Waits up to a second for the last report and the last lines of the access log.
-    async fn finish(self, shared: &Shared) {
+    async fn finish(self, shared: &SharedState) {
         self.is_ending.store(true, Relaxed);
         shared.status.wake();
 
@@ -358,11 +362,11 @@ impl Reporter {
 }
 
 fn run_background(
-    shared: &'static Shared,
+    shared: &'static SharedState,
     runtime: &Runtime,
     certificates: CertificateService,
     peers: std::net::TcpListener,
-    exporter: Exporter,
+    exporter: SpanExporter,
 ) {
     let target = || shared.tables.load().collector();
     runtime.block_on(async {
@@ -370,7 +374,7 @@ fn run_background(
             match TcpListener::from_std(peers) {
                 Ok(peers) => tokio::select! {
                     () = certificates.run(peers) => {}
-                    () = shared.reach(Stage::Replaced) => {}
+                    () = shared.reach(ProcessStage::Replaced) => {}
                 },
                 Err(error) => tracing::error!(%error, "certificates are not kept"),
             }
@@ -379,20 +383,20 @@ fn run_background(
     });
 }
 
-async fn until_unneeded(origin: &mut watch::Receiver<Origin>) {
-    if origin.wait_for(|origin| *origin == Origin::Unneeded).await.is_ok() {
+async fn until_unneeded(origin: &mut watch::Receiver<TablesOrigin>) {
+    if origin.wait_for(|origin| *origin == TablesOrigin::Unneeded).await.is_ok() {
         tracing::info!("this host no longer runs this proxy");
     }
 }
 
 /// Waits until the connections have ended, or their time is up.
-async fn drain(shared: &Shared, successor: Option<Successor>, timeout: Duration, stop: &mut Stop) {
+async fn drain(shared: &SharedState, successor: Option<SuccessorProcess>, timeout: Duration, stop: &mut StopSignals) {
     let mut deadline = Instant::now() + timeout;
     loop {
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
             () = stop.next() => {
-                shared.enter(Stage::Stopping);
+                shared.enter(ProcessStage::Stopping);
                 deadline = deadline.min(Instant::now() + DRAIN_AFTER_STOP);
             }
         }

@@ -12,7 +12,7 @@ use overlay_control::api::{MESH_NAME, PROXY_NAME};
 /// SIGHUP starts the installed program as a successor, without losing a request. SIGTERM finishes the requests under way.
 #[derive(Debug, Parser)]
 #[command(name = "overlay-proxy", max_term_width = 100)]
-pub(super) struct Options {
+pub(super) struct ProxyOptions {
     /// The control socket of the daemon.
     #[arg(long, value_name = "PATH", env = "OVERLAY_SOCKET", default_value = overlay_config::defaults::SOCKET)]
     pub(super) socket: PathBuf,
@@ -65,21 +65,21 @@ pub(super) struct Options {
 
 /// The job of a process that follows the daemon. The proxy of a Gateway follows its controller instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ProcessRole {
     Sites,
     Mesh,
     /// The mesh's proxy in a pod, which Kubernetes starts and replaces.
     MeshPod,
 }
 
-impl Options {
-    pub(super) fn role(&self) -> Role {
+impl ProxyOptions {
+    pub(super) fn role(&self) -> ProcessRole {
         if self.in_pod {
-            Role::MeshPod
+            ProcessRole::MeshPod
         } else if self.mesh {
-            Role::Mesh
+            ProcessRole::Mesh
         } else {
-            Role::Sites
+            ProcessRole::Sites
         }
     }
 }

@@ -8,13 +8,13 @@ use listenfd::ListenFd;
 use overlay_routes::rewrite::Scheme;
 
 use crate::certificates::PEER_PORT;
-use crate::request::Network;
+use crate::request::ClientNetwork;
 use crate::serve::{ListenerKind, listen, prepare};
 
 const OTHER_SOCKETS: &str = "the running proxy has other sockets; restart it instead";
 
 #[derive(Debug)]
-pub(super) enum Sockets {
+pub(super) enum ListeningSockets {
     Site(SiteSockets),
     /// The mesh has one listener: plain HTTP on the overlay.
     Mesh(TcpListener),
@@ -36,7 +36,7 @@ pub(super) struct HttpSockets {
     pub(super) https: TcpListener,
 }
 
-impl Sockets {
+impl ListeningSockets {
     /// Adds the sockets of the current namespace to the host's.
     pub(super) fn open_site(host: HttpSockets) -> Result<Self> {
         let listen_at = |port| {
@@ -85,10 +85,10 @@ impl Sockets {
     pub(super) fn listeners(&self) -> Vec<(&TcpListener, ListenerKind)> {
         match self {
             Self::Site(SiteSockets { host, overlay, .. }) => vec![
-                (&host.http, ListenerKind::Site { scheme: Scheme::Http, network: Network::Host }),
-                (&host.https, ListenerKind::Site { scheme: Scheme::Https, network: Network::Host }),
-                (&overlay.http, ListenerKind::Site { scheme: Scheme::Http, network: Network::Overlay }),
-                (&overlay.https, ListenerKind::Site { scheme: Scheme::Https, network: Network::Overlay }),
+                (&host.http, ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Host }),
+                (&host.https, ListenerKind::Site { scheme: Scheme::Https, network: ClientNetwork::Host }),
+                (&overlay.http, ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Overlay }),
+                (&overlay.https, ListenerKind::Site { scheme: Scheme::Https, network: ClientNetwork::Overlay }),
             ],
             Self::Mesh(socket) => vec![(socket, ListenerKind::Mesh)],
         }

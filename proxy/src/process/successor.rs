@@ -19,7 +19,7 @@ use rustix::net::{
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::io::AsyncReadExt as _;
 
-use super::sockets::Sockets;
+use super::sockets::ListeningSockets;
 
 const FLAG: &str = "--take-over";
 /// The time that a successor gets to have its tables.
@@ -31,13 +31,13 @@ const READY: u8 = b'2';
 
 /// A process that has taken over.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Successor {
+pub(super) struct SuccessorProcess {
     pub(super) pid: u32,
     pub(super) feeds_watchdog: bool,
 }
 
 /// Starts a successor, and waits until it serves.
-pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<Successor> {
+pub(super) async fn start(program: &Path, sockets: &ListeningSockets) -> Result<SuccessorProcess> {
     let (ours, theirs) = UnixStream::pair()?;
     let descriptors: Vec<_> = sockets.all().into_iter().map(TcpListener::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); SPACE];
@@ -52,7 +52,7 @@ pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<Successor
         command.env_remove("LISTEN_FDS").spawn().with_context(|| format!("cannot start {}", program.display()))?;
     drop(command);
     match tokio::time::timeout(START_TIMEOUT, ours.read_u8()).await {
-        Ok(Ok(byte)) => Ok(Successor { pid: child.id(), feeds_watchdog: byte == READY }),
+        Ok(Ok(byte)) => Ok(SuccessorProcess { pid: child.id(), feeds_watchdog: byte == READY }),
         failed => {
             let _ = child.kill();
             let status = tokio::task::spawn_blocking(move || child.wait()).await??;
@@ -66,7 +66,7 @@ pub(super) async fn start(program: &Path, sockets: &Sockets) -> Result<Successor
 }
 
 /// Whether a successor has ended with a fault. It is not reaped.
-pub(super) fn has_failed(successor: Successor) -> bool {
+pub(super) fn has_failed(successor: SuccessorProcess) -> bool {
     let Some(pid) = Pid::from_raw(successor.pid.cast_signed()) else { return false };
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     waitid(WaitId::Pid(pid), options).ok().flatten().is_some_and(|status| status.exit_status() != Some(0))

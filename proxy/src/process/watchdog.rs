@@ -7,21 +7,21 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
 
-use super::successor::Successor;
+use super::successor::SuccessorProcess;
 
 const FEED_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Watchdog {
+pub(super) struct SystemdWatchdog {
     feeder: JoinHandle<()>,
 }
 
-impl Watchdog {
+impl SystemdWatchdog {
     pub(super) fn start() -> Self {
         Self { feeder: tokio::spawn(feed()) }
     }
 
     /// Makes a successor the unit's main process, which is the only one that systemd listens to.
-    pub(super) async fn hand_over(self, successor: Successor) {
+    pub(super) async fn hand_over(self, successor: SuccessorProcess) {
         self.feeder.abort();
         let _ = self.feeder.await;
 

@@ -10,7 +10,7 @@ use overlay_routes::Reason;
 pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Status {
+pub(crate) enum GrpcStatus {
     DeadlineExceeded = 4,
     PermissionDenied = 7,
     ResourceExhausted = 8,
@@ -20,7 +20,7 @@ pub(crate) enum Status {
     Unauthenticated = 16,
 }
 
-impl Status {
+impl GrpcStatus {
     /// The status for one of the proxy's own errors.
     pub(crate) fn of(status: StatusCode, reason: Reason) -> Self {
         if matches!(reason, Reason::Timeout | Reason::ClientSlow) {

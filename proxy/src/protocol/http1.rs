@@ -1,7 +1,7 @@
 //! The parts of HTTP/1.1 that hyper leaves out, added between it and the socket.
 //!
 //! hyper sends no interim responses, drops most trailers, and either ignores a half-close or takes it for the end.
-//! [`Io`] makes up for that without parsing anything. It relies on one fact: hyper flushes the socket only when its own
+//! [`Http1Io`] makes up for that without parsing anything. It relies on one fact: hyper flushes the socket only when its own
 //! buffer is empty, so the next write begins whatever hyper emits next.
 
 mod control;
@@ -10,9 +10,9 @@ mod outbound;
 
 use hyper::{HeaderMap, StatusCode};
 
-pub(crate) use self::control::Control;
-pub(crate) use self::io::{Io, Peer};
-pub(crate) use self::outbound::{OpenMessage, Outbound};
+pub(crate) use self::control::Http1Control;
+pub(crate) use self::io::{Http1Io, Http1Peer};
+pub(crate) use self::outbound::{OpenMessage, OutboundBody};
 
 /// The head of a response.
 pub(crate) fn emit_head(status: StatusCode, headers: &HeaderMap) -> Vec<u8> {

@@ -23,7 +23,7 @@ const UNTRACKED_BYTES: usize = 2048;
 
 /// The reason why a body was not sent whole.
 #[derive(Debug)]
-pub(crate) enum Interruption {
+pub(crate) enum SendInterruption {
     /// The peer has reset the stream, or left.
     Peer,
     /// The peer has stopped reading.
@@ -31,7 +31,7 @@ pub(crate) enum Interruption {
     Body(BodyError),
 }
 
-impl From<h2::Error> for Interruption {
+impl From<h2::Error> for SendInterruption {
     fn from(_: h2::Error) -> Self {
         Self::Peer
     }
@@ -44,12 +44,12 @@ pub(crate) struct BodySender {
     stall_timeout: Option<Duration>,
     /// The rest of [`UNTRACKED_BYTES`].
     untracked_bytes: usize,
-    queue: Option<Queue>,
+    queue: Option<SendQueue>,
     is_finished: bool,
 }
 
 /// The chunks that h2 has not written yet. Each holds a clone of `sender`, so the channel closes with the last.
-struct Queue {
+struct SendQueue {
     sender: Arc<oneshot::Sender<()>>,
     emptied: oneshot::Receiver<()>,
 }
@@ -76,7 +76,7 @@ impl BodySender {
     }
 
     /// Sends a body with its trailers, and returns once it has left the proxy's memory.
-    pub(crate) async fn send<B>(&mut self, body: &mut B) -> Result<(), Interruption>
+    pub(crate) async fn send<B>(&mut self, body: &mut B) -> Result<(), SendInterruption>
     where
         B: Body<Data = Bytes, Error = BodyError> + Unpin,
     {
@@ -103,7 +103,7 @@ impl BodySender {
         }
     }
 
-    pub(crate) async fn send_trailers(&mut self, mut trailers: HeaderMap) -> Result<(), Interruption> {
+    pub(crate) async fn send_trailers(&mut self, mut trailers: HeaderMap) -> Result<(), SendInterruption> {
         remove_connection_headers(&mut trailers);
         self.stream.send_trailers(trailers)?;
         self.finish().await
@@ -122,18 +122,18 @@ impl BodySender {
         &mut self,
         body: &mut B,
         context: &mut Context<'_>,
-    ) -> Poll<Result<Option<Frame<Bytes>>, Interruption>>
+    ) -> Poll<Result<Option<Frame<Bytes>>, SendInterruption>>
     where
         B: Body<Data = Bytes, Error = BodyError> + Unpin,
     {
         match Pin::new(body).poll_frame(context) {
-            Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(Interruption::Body)),
-            Poll::Pending => self.stream.poll_reset(context).map(|_| Err(Interruption::Peer)),
+            Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(SendInterruption::Body)),
+            Poll::Pending => self.stream.poll_reset(context).map(|_| Err(SendInterruption::Peer)),
         }
     }
 
     /// Waits until the peer takes any of these bytes, and returns how many.
-    async fn await_capacity(&mut self, bytes: usize) -> Result<usize, Interruption> {
+    async fn await_capacity(&mut self, bytes: usize) -> Result<usize, SendInterruption> {
         self.stream.reserve_capacity(bytes);
         if let capacity @ 1.. = self.stream.capacity() {
             return Ok(capacity);
@@ -141,7 +141,7 @@ impl BodySender {
 
         let granted = poll_fn(|context| {
             while self.stream.capacity() == 0 {
-                ready!(self.stream.poll_capacity(context)).ok_or(Interruption::Peer)??;
+                ready!(self.stream.poll_capacity(context)).ok_or(SendInterruption::Peer)??;
             }
             Poll::Ready(Ok(self.stream.capacity()))
         });
@@ -151,13 +151,13 @@ impl BodySender {
     fn track(&mut self, bytes: Bytes) -> Bytes {
         let queue = self.queue.get_or_insert_with(|| {
             let (sender, emptied) = oneshot::channel();
-            Queue { sender: Arc::new(sender), emptied }
+            SendQueue { sender: Arc::new(sender), emptied }
         });
         Bytes::from_owner(QueuedChunk { bytes, _queue: Arc::clone(&queue.sender) })
     }
 
-    async fn finish(&mut self) -> Result<(), Interruption> {
-        if let Some(Queue { sender, emptied }) = self.queue.take() {
+    async fn finish(&mut self) -> Result<(), SendInterruption> {
+        if let Some(SendQueue { sender, emptied }) = self.queue.take() {
             drop(sender);
             let _ = within(self.stall_timeout, emptied).await?;
         }
@@ -174,9 +174,9 @@ impl Drop for BodySender {
     }
 }
 
-async fn within<T>(stall_timeout: Option<Duration>, future: impl Future<Output = T>) -> Result<T, Interruption> {
+async fn within<T>(stall_timeout: Option<Duration>, future: impl Future<Output = T>) -> Result<T, SendInterruption> {
     match stall_timeout {
-        Some(stall_timeout) => timeout(stall_timeout, future).await.map_err(|_| Interruption::Stalled),
+        Some(stall_timeout) => timeout(stall_timeout, future).await.map_err(|_| SendInterruption::Stalled),
         None => Ok(future.await),
     }
 }

@@ -13,8 +13,8 @@ use h2::RecvStream;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 
-use super::window::Consumption;
-use crate::clients::Backlog;
+use super::window::WindowConsumption;
+use crate::clients::StreamBacklog;
 
 /// The size of the blocks into which frames are copied.
 const BLOCK_BYTES: usize = 16 * 1024;
@@ -26,7 +26,7 @@ const SHORT_REST_BYTES: u64 = 65_535;
 #[derive(Debug)]
 pub(super) struct BodyReceiver {
     stream: RecvStream,
-    pub(super) consumption: Arc<Consumption>,
+    pub(super) consumption: Arc<WindowConsumption>,
     /// The rest of its declared length.
     pub(super) remaining_bytes: Option<u64>,
     /// The bytes that have been taken from h2, and not read yet.
@@ -62,7 +62,7 @@ impl BodyWatch {
 }
 
 impl BodyReceiver {
-    pub(super) fn new(stream: RecvStream, consumption: Arc<Consumption>, length: Option<u64>) -> Self {
+    pub(super) fn new(stream: RecvStream, consumption: Arc<WindowConsumption>, length: Option<u64>) -> Self {
         Self {
             stream,
             consumption,
@@ -113,7 +113,7 @@ impl Drop for BodyReceiver {
     }
 }
 
-impl Backlog for Mutex<BodyReceiver> {
+impl StreamBacklog for Mutex<BodyReceiver> {
     fn compact(&self) -> usize {
         let BodyReceiver { stream, blocks, waiting_reader, .. } = &mut *self.lock();
         let unread_bytes = stream.flow_control().used_capacity();

@@ -20,9 +20,9 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::BodyError;
-use super::http1::Control;
-use super::inbound::Inbound;
-use crate::clients::{ConnectionPermit, Direction, RequestPermit};
+use super::http1::Http1Control;
+use super::inbound::InboundBody;
+use crate::clients::{BodyDirection, ConnectionPermit, RequestPermit};
 
 /// The most interim responses that wait for a client. They are hints, so further ones are dropped.
 const MAX_INTERIM: usize = 16;
@@ -46,15 +46,15 @@ pub(crate) struct ClientRequest {
 pub(crate) struct Requester {
     pub(crate) permit: Arc<RequestPermit>,
     /// Its connection, if that is HTTP/1.
-    http1: Option<Arc<Control>>,
+    http1: Option<Arc<Http1Control>>,
     takes_interim: bool,
     awaits_continue: AtomicBool,
     has_interim: AtomicBool,
-    interim: Mutex<Interim>,
+    interim: Mutex<InterimResponses>,
 }
 
 #[derive(Debug, Default)]
-struct Interim {
+struct InterimResponses {
     queue: VecDeque<Response<()>>,
     has_continued: bool,
     /// Whether that 100 was the proxy's own.
@@ -65,14 +65,14 @@ impl Requester {
     /// Counts a request that has just arrived, and ties its body to it.
     pub(crate) fn receive(
         head: Box<Parts>,
-        mut source: Inbound,
+        mut source: InboundBody,
         connection: &Arc<ConnectionPermit>,
-        http1: Option<Arc<Control>>,
+        http1: Option<Arc<Http1Control>>,
     ) -> ClientRequest {
         let field_bytes: usize = head.headers.values().map(|value| FIELD_BYTES + value.len()).sum();
         let target_bytes = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         let permit = connection.begin_request(head.version, target_bytes + field_bytes);
-        source.charge_to(&permit, Direction::Upload);
+        source.charge_to(&permit, BodyDirection::Upload);
 
         let takes_interim = head.version != Version::HTTP_10;
         let awaits_continue = takes_interim && !source.is_end_stream() && expects_continue(&head.headers);
@@ -149,7 +149,7 @@ fn expects_continue(headers: &HeaderMap) -> bool {
 /// everything, and would see only a reset (RFC 9112, section 9.6).
 #[derive(Debug)]
 pub(crate) struct RequestBody {
-    source: Inbound,
+    source: InboundBody,
     pub(crate) requester: Arc<Requester>,
     has_failed: bool,
 }
@@ -192,7 +192,7 @@ impl Drop for RequestBody {
     }
 }
 
-async fn discard(mut body: Inbound, requester: Arc<Requester>) {
+async fn discard(mut body: InboundBody, requester: Arc<Requester>) {
     let pause = if requester.http1.is_some() { DISCARD_TIMEOUT } else { DISCARD_PAUSE };
     let mut allowed_bytes = if requester.http1.is_some() { usize::MAX } else { DISCARD_BYTES };
     let reading = async {

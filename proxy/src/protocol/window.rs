@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The feedback from the readers of a connection's bodies.
 #[derive(Debug, Default)]
-pub(crate) struct Consumption {
+pub(crate) struct WindowConsumption {
     pub(super) bytes: AtomicU64,
     /// Whether a reader has waited for the peer's data since the last measurement.
     pub(super) has_caught_up: AtomicBool,
@@ -33,8 +33,8 @@ pub(crate) struct Consumption {
     pub(super) wants_ping: AtomicBool,
 }
 
-pub(crate) struct Window {
-    pub(crate) consumption: Arc<Consumption>,
+pub(crate) struct ReceiveWindow {
+    pub(crate) consumption: Arc<WindowConsumption>,
     pings: Option<PingPong>,
     desired_bytes: u32,
     announced_bytes: u32,
@@ -45,7 +45,7 @@ pub(crate) struct Window {
     paused_until: Option<Instant>,
 }
 
-impl Window {
+impl ReceiveWindow {
     /// The window of each stream at first.
     pub(crate) const INITIAL_BYTES: u32 = 1 << 20;
     /// The window of the whole connection. It is too large to fill, so that a paused stream stalls no other.

@@ -1,22 +1,22 @@
-//! Records the [`Admission`] of what a site lets in, so that new guards can cut it.
+//! Records the [`SiteAdmission`] of what a site lets in, so that new guards can cut it.
 
 use std::sync::Arc;
 
 use hyper::Method;
 use parking_lot::Mutex;
 
-use super::context::{RequestContext, Route};
-use super::mode::Mode;
+use super::context::{MatchedRoute, RequestContext};
+use super::mode::ProxyMode;
 use crate::clients::{ConnectionPermit, RequestPermit};
-use crate::shared::Shared;
-use crate::tables::admission::Admission;
+use crate::shared::SharedState;
+use crate::tables::admission::SiteAdmission;
 use crate::tables::{CompiledSite, SiteClient};
 
 /// Records a request that has passed its guards. `tables_id` is the address of the tables that have routed it.
-pub(super) fn of_request(context: &RequestContext<'_>, route: &Route, permit: &RequestPermit, tables_id: usize) {
-    let Mode::Site(network) = route.mode else { return };
+pub(super) fn of_request(context: &RequestContext<'_>, route: &MatchedRoute, permit: &RequestPermit, tables_id: usize) {
+    let ProxyMode::Site(network) = route.mode else { return };
     let host = route.checked.host();
-    let admission = Arc::new(Admission {
+    let admission = Arc::new(SiteAdmission {
         client: context.site_client(network),
         url: [host, context.head.uri.path_and_query().map_or("/", |target| target.as_str())].concat(),
         host_bytes: host.len(),
@@ -24,8 +24,8 @@ pub(super) fn of_request(context: &RequestContext<'_>, route: &Route, permit: &R
         tls: context.caller.tls.as_ref().map(|tls| (tls.version, tls.client_auth)),
         rule: Mutex::new((Arc::clone(&route.compiled), route.rule_index)),
     });
-    *context.caller.permit.last_admission.lock() = Some(Arc::<Admission>::clone(&admission));
-    permit.admission.get_or_init(|| Arc::<Admission>::clone(&admission));
+    *context.caller.permit.last_admission.lock() = Some(Arc::<SiteAdmission>::clone(&admission));
+    permit.admission.get_or_init(|| Arc::<SiteAdmission>::clone(&admission));
 
     // Tables that have come since the routing have missed this request.
     let tables = context.shared.tables.load();
@@ -36,13 +36,13 @@ pub(super) fn of_request(context: &RequestContext<'_>, route: &Route, permit: &R
 
 /// Records a connection that is passed through.
 pub(crate) fn of_connection(
-    shared: &Shared,
+    shared: &SharedState,
     permit: &ConnectionPermit,
     client: SiteClient,
     host: &str,
     compiled: &Arc<CompiledSite>,
 ) {
-    let admission = Arc::new(Admission {
+    let admission = Arc::new(SiteAdmission {
         client,
         url: format!("{host}/"),
         host_bytes: host.len(),
@@ -50,7 +50,7 @@ pub(crate) fn of_connection(
         tls: None,
         rule: Mutex::new((Arc::clone(compiled), 0)),
     });
-    *permit.last_admission.lock() = Some(Arc::<Admission>::clone(&admission));
+    *permit.last_admission.lock() = Some(Arc::<SiteAdmission>::clone(&admission));
 
     let tables = shared.tables.load();
     let is_outdated = tables.sites.get(&compiled.name).is_none_or(|now| now.id != compiled.id);

@@ -7,38 +7,38 @@ use hyper::header::HeaderValue;
 use overlay_routes::names::covers;
 use overlay_routes::site::TlsVersion;
 
-use super::mode::Mode;
+use super::mode::ProxyMode;
 use crate::clients::ConnectionPermit;
 use crate::tickets::Ticket;
 use crate::tls::ClientChain;
-use crate::tls::certificate::Certificate;
-use crate::upstream::{Ends, Logins};
+use crate::tls::certificate::TlsCertificate;
+use crate::upstream::{BoundLogins, SocketAddresses};
 
 #[derive(Debug)]
-pub(crate) struct Caller {
-    pub(crate) mode: Mode<Arc<Ticket>>,
+pub(crate) struct CallerConnection {
+    pub(crate) mode: ProxyMode<Arc<Ticket>>,
     /// In the mesh, these are the client behind the ticket and the address that it has called.
-    pub(crate) addresses: Ends,
+    pub(crate) addresses: SocketAddresses,
     /// The client's address, as text.
     pub(crate) address: HeaderValue,
     pub(crate) tls: Option<TlsSession>,
     pub(crate) permit: Arc<ConnectionPermit>,
-    pub(crate) logins: Logins,
+    pub(crate) logins: BoundLogins,
 }
 
-impl Caller {
+impl CallerConnection {
     pub(crate) fn new(
-        mode: Mode<Arc<Ticket>>,
-        addresses: Ends,
+        mode: ProxyMode<Arc<Ticket>>,
+        addresses: SocketAddresses,
         tls: Option<TlsSession>,
         permit: Arc<ConnectionPermit>,
     ) -> Self {
         let address = HeaderValue::try_from(addresses.client.ip().to_string()).expect("an address is printable ASCII");
-        Self { mode, addresses, address, tls, permit, logins: Logins::default() }
+        Self { mode, addresses, address, tls, permit, logins: BoundLogins::default() }
     }
 
     pub(crate) fn is_in_mesh(&self) -> bool {
-        matches!(self.mode, Mode::Mesh(_))
+        matches!(self.mode, ProxyMode::Mesh(_))
     }
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct TlsSession {
     /// The name that the client has asked for.
     pub(crate) server_name: Option<String>,
     /// The certificate that it was shown.
-    pub(crate) shown: Arc<Certificate>,
+    pub(crate) shown: Arc<TlsCertificate>,
     /// The hash of the authorities against which its own was verified.
     pub(crate) client_auth: Option<u64>,
     /// The headers that describe that certificate.

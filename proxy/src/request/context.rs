@@ -12,22 +12,22 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::{Rule, access, forwarded};
 use tokio::time::Instant;
 
-use super::caller::Caller;
-use super::mode::{Mode, Network};
-use crate::observe::{Record, SpanIds};
-use crate::shared::Shared;
-use crate::tables::{CompiledSite, Origin, RulePlan, SiteClient, Tables};
+use super::caller::CallerConnection;
+use super::mode::{ClientNetwork, ProxyMode};
+use crate::observe::{RequestRecord, SpanIds};
+use crate::shared::SharedState;
+use crate::tables::{ActiveTables, ClientOrigin, CompiledSite, RulePlan, SiteClient};
 use crate::tickets::ResolvedTicket;
-use crate::upstream::{ClientPool, Downstream, Session};
+use crate::upstream::{ClientPool, Downstream, LoginSession};
 
 /// A request from its arrival to the start of its response.
 pub(super) struct RequestContext<'a> {
-    pub(super) shared: &'static Shared,
-    pub(super) caller: &'a Caller,
+    pub(super) shared: &'static SharedState,
+    pub(super) caller: &'a CallerConnection,
     /// The request's head, which the steps change in place.
     pub(super) head: Box<Parts>,
-    pub(super) client: Client,
-    pub(super) record: Record,
+    pub(super) client: OriginalClient,
+    pub(super) record: RequestRecord,
     /// The client's `Proxy-Authorization`. Only a login gets it.
     pub(super) proxy_authorization: Option<Box<HeaderValue>>,
     /// An Ingress's changes to the response, whoever gives it.
@@ -35,7 +35,7 @@ pub(super) struct RequestContext<'a> {
 }
 
 /// The original client: the connection's peer, or whoever a trusted proxy in front names.
-pub(super) struct Client {
+pub(super) struct OriginalClient {
     pub(super) address: IpAddr,
     pub(super) scheme: Scheme,
     /// The scheme that a trusted proxy names.
@@ -49,8 +49,8 @@ pub(super) struct Client {
 }
 
 /// The result of routing. It keeps its site alive, so a change of the tables does not affect the request.
-pub(super) struct Route {
-    pub(super) mode: Mode<ResolvedTicket>,
+pub(super) struct MatchedRoute {
+    pub(super) mode: ProxyMode<ResolvedTicket>,
     pub(super) compiled: Arc<CompiledSite>,
     pub(super) rule_index: usize,
     pub(super) checked: CheckedRequest,
@@ -59,56 +59,56 @@ pub(super) struct Route {
 impl<'a> RequestContext<'a> {
     /// Begins the request's record and span. `mode` is absent if the mesh cannot identify the client.
     pub(super) fn new(
-        shared: &'static Shared,
-        tables: &Tables,
-        caller: &'a Caller,
-        mode: Option<&Mode<ResolvedTicket>>,
+        shared: &'static SharedState,
+        tables: &ActiveTables,
+        caller: &'a CallerConnection,
+        mode: Option<&ProxyMode<ResolvedTicket>>,
         mut head: Box<Parts>,
         started: Instant,
     ) -> Self {
         let mut interest = tables.interest();
-        if let Some(Mode::Mesh(resolved)) = mode {
+        if let Some(ProxyMode::Mesh(resolved)) = mode {
             interest.is_audited = resolved.info().checks.iter().any(|check| check.is_audited);
         }
         if tables.settings.otlp.is_some() {
             interest.span = SpanIds::begin(&mut head.headers, tables.settings.sample_percent);
         }
 
-        let record = Record::new(&shared.observers, started, interest);
-        let client = Client::of(caller, tables, &head.headers);
+        let record = RequestRecord::new(&shared.observers, started, interest);
+        let client = OriginalClient::of(caller, tables, &head.headers);
         let proxy_authorization = head.headers.get(header::PROXY_AUTHORIZATION).cloned().map(Box::new);
         Self { shared, caller, head, client, record, proxy_authorization, response_edits: Vec::new() }
     }
 
-    pub(super) fn site_client(&self, network: Network) -> SiteClient {
+    pub(super) fn site_client(&self, network: ClientNetwork) -> SiteClient {
         let is_forwarded = self.client.is_behind_trusted_proxy();
-        let origin = if is_forwarded { Origin::Forwarded(self.client.address) } else { Origin::Peer };
+        let origin = if is_forwarded { ClientOrigin::Forwarded(self.client.address) } else { ClientOrigin::Peer };
         SiteClient { network, peer: self.caller.addresses.client.ip(), origin }
     }
 
-    pub(super) fn session(&self) -> Session<'a> {
-        Session { logins: &self.caller.logins, client: self.client.address }
+    pub(super) fn session(&self) -> LoginSession<'a> {
+        LoginSession { logins: &self.caller.logins, client: self.client.address }
     }
 
     /// The client, as calls to instances need to know it.
-    pub(super) fn downstream(&self, route: &'a Route) -> Downstream<'a> {
+    pub(super) fn downstream(&self, route: &'a MatchedRoute) -> Downstream<'a> {
         Downstream { addresses: self.caller.addresses, client_pool: route.client_pool(), session: self.session() }
     }
 
     /// Chooses the metrics for a request that reaches no service.
-    pub(super) fn count_under_site(&mut self, route: &Route) {
+    pub(super) fn count_under_site(&mut self, route: &MatchedRoute) {
         match route.mode {
-            Mode::Site(_) | Mode::Gateway { .. } => {
+            ProxyMode::Site(_) | ProxyMode::Gateway { .. } => {
                 self.record.count_under(route.compiled.series(&self.shared.observers))
             }
             // Routing has chosen the client's own metrics.
-            Mode::Mesh(_) => {}
+            ProxyMode::Mesh(_) => {}
         }
     }
 }
 
-impl Client {
-    fn of(caller: &Caller, tables: &Tables, headers: &HeaderMap) -> Self {
+impl OriginalClient {
+    fn of(caller: &CallerConnection, tables: &ActiveTables, headers: &HeaderMap) -> Self {
         let peer = caller.addresses.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
         // A device cannot speak for another client, even from a trusted range.
@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// Adds the headers that tell a backend about the client. Keeps the forwarded host and port if a trusted proxy set them.
-    pub(super) fn add_forwarded_headers(&self, route: &Route, headers: &mut HeaderMap) {
+    pub(super) fn add_forwarded_headers(&self, route: &MatchedRoute, headers: &mut HeaderMap) {
         let scheme = match self.scheme {
             Scheme::Https => const { HeaderValue::from_static("https") },
             Scheme::Http => const { HeaderValue::from_static("http") },
@@ -171,7 +171,7 @@ impl Client {
     }
 }
 
-impl Route {
+impl MatchedRoute {
     pub(super) fn rule(&self) -> &Rule {
         &self.compiled.site.rules[self.rule_index]
     }
@@ -186,8 +186,8 @@ impl Route {
         let compiled = Arc::clone(&self.compiled);
         let rule_index = self.rule_index;
         let mesh_overrides = match &self.mode {
-            Mode::Mesh(resolved) => Some(access::overrides(&resolved.info().checks)),
-            Mode::Site(_) | Mode::Gateway { .. } => None,
+            ProxyMode::Mesh(resolved) => Some(access::overrides(&resolved.info().checks)),
+            ProxyMode::Site(_) | ProxyMode::Gateway { .. } => None,
         };
 
         move |trailers| {
@@ -216,8 +216,8 @@ impl Route {
 
     fn client_pool(&self) -> Option<&ClientPool> {
         match &self.mode {
-            Mode::Mesh(resolved) => Some(&resolved.ticket.client_pool),
-            Mode::Site(_) | Mode::Gateway { .. } => None,
+            ProxyMode::Mesh(resolved) => Some(&resolved.ticket.client_pool),
+            ProxyMode::Site(_) | ProxyMode::Gateway { .. } => None,
         }
     }
 }
@@ -231,8 +231,8 @@ mod tests {
     async fn trailers_cannot_forge_what_the_proxy_sets_or_matches() {
         let (proxy, _backend) = serve(Kind::Site, "request_headers.set.x-tier = 'a'\n[[rule]]\nheader.x-beta = '1'");
         let (mut head, ()) = hyper::Request::new(()).into_parts();
-        let route = Route {
-            mode: Mode::Site(Network::Host),
+        let route = MatchedRoute {
+            mode: ProxyMode::Site(ClientNetwork::Host),
             compiled: Arc::clone(proxy.shared.tables.load().sites.find("web").unwrap()),
             rule_index: 1,
             checked: overlay_routes::normalise::framing(&mut head).unwrap(),

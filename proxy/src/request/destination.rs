@@ -5,25 +5,25 @@ use std::sync::Arc;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use overlay_routes::rewrite::Scheme;
 
-use super::context::{RequestContext, Route};
-use super::mode::Mode;
+use super::context::{MatchedRoute, RequestContext};
+use super::mode::ProxyMode;
 use super::variables;
 use crate::clock::ms_at;
-use crate::tables::Backend;
-use crate::upstream::Instance;
+use crate::tables::CompiledBackend;
+use crate::upstream::UpstreamInstance;
 
 const COOKIE_ATTRIBUTES: &str = "Path=/; HttpOnly; SameSite=Lax";
 
 /// The service that gets a request.
-pub(super) struct Destination<'a> {
-    pub(super) backend: &'a Backend,
+pub(super) struct ChosenBackend<'a> {
+    pub(super) backend: &'a CompiledBackend,
     /// The instance that the client's cookie names, or that the request's key leads to.
-    pub(super) sticky: Option<Arc<Instance>>,
+    pub(super) sticky: Option<Arc<UpstreamInstance>>,
 }
 
-impl<'a> Destination<'a> {
+impl<'a> ChosenBackend<'a> {
     /// Chooses the service, and counts the request under it from now on.
-    pub(super) fn choose(context: &mut RequestContext<'_>, route: &'a Route) -> Self {
+    pub(super) fn choose(context: &mut RequestContext<'_>, route: &'a MatchedRoute) -> Self {
         let destination = Self::by_login(context, route)
             .or_else(|| Self::by_cookie(context, route))
             .unwrap_or_else(|| Self::by_weight(context, route));
@@ -34,8 +34,8 @@ impl<'a> Destination<'a> {
     /// The cookie that leads back to an instance, if the rule wants one and the client does not have it yet.
     pub(super) fn affinity_cookie(
         &self,
-        route: &Route,
-        instance: &Arc<Instance>,
+        route: &MatchedRoute,
+        instance: &Arc<UpstreamInstance>,
         scheme: Scheme,
     ) -> Option<HeaderValue> {
         let name = &route.rule().affinity.as_ref()?.0;
@@ -50,7 +50,7 @@ impl<'a> Destination<'a> {
         HeaderValue::try_from(format!("{name}={}; {attributes}{secure}", instance.token)).ok()
     }
 
-    fn by_login(context: &RequestContext<'_>, route: &'a Route) -> Option<Self> {
+    fn by_login(context: &RequestContext<'_>, route: &'a MatchedRoute) -> Option<Self> {
         let backends = &route.plan().backends;
         if backends.len() < 2 {
             return None;
@@ -62,7 +62,7 @@ impl<'a> Destination<'a> {
     }
 
     /// The cookie also keeps a client on its side of a canary, unless that side has lost all its weight.
-    fn by_cookie(context: &RequestContext<'_>, route: &'a Route) -> Option<Self> {
+    fn by_cookie(context: &RequestContext<'_>, route: &'a MatchedRoute) -> Option<Self> {
         let rule = route.rule();
         let token = cookie(&context.head.headers, &rule.affinity.as_ref()?.0)?;
 
@@ -76,7 +76,7 @@ impl<'a> Destination<'a> {
         None
     }
 
-    fn by_weight(context: &RequestContext<'_>, route: &'a Route) -> Self {
+    fn by_weight(context: &RequestContext<'_>, route: &'a MatchedRoute) -> Self {
         let backend = match &*route.plan().backends {
             [only] => only,
             // An Ingress's second backend is its canary. A route's share must fail, as the Gateway API demands.
@@ -98,14 +98,14 @@ fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
-fn record_service(context: &mut RequestContext<'_>, route: &Route, backend: &Backend) {
+fn record_service(context: &mut RequestContext<'_>, route: &MatchedRoute, backend: &CompiledBackend) {
     let RequestContext { shared, record, .. } = context;
     match &route.mode {
-        Mode::Site(_) | Mode::Gateway { .. } => {
+        ProxyMode::Site(_) | ProxyMode::Gateway { .. } => {
             record.count_under(backend.series(&route.compiled, &shared.observers));
             record.describe(|line| line.service = Some(backend.name.to_string()));
         }
-        Mode::Mesh(resolved) => {
+        ProxyMode::Mesh(resolved) => {
             // Routing has chosen the metrics of the service that was called.
             if *backend.name != *route.compiled.name {
                 record.count_under(&resolved.series(&backend.name, &shared.observers));

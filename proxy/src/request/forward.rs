@@ -14,24 +14,24 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::rule::FaultInjection;
 use overlay_routes::{Reason, Rule};
 
-use super::context::{RequestContext, Route};
-use super::destination::Destination;
-use super::mode::Mode;
+use super::context::{MatchedRoute, RequestContext};
+use super::destination::ChosenBackend;
+use super::mode::ProxyMode;
 use super::{mirror, transform, tunnel};
-use crate::filters::{CacheKey, CacheStatus, Lookup, must_ask_for_whole};
-use crate::observe::{Event, Record};
+use crate::filters::{CacheKey, CacheLookup, CacheStatus, must_ask_for_whole};
+use crate::observe::{ProxyEvent, RequestRecord};
 use crate::protocol::{RequestBody, Requester};
-use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
-use crate::tables::Backend;
-use crate::upstream::{Attempts, Call, Content, Pool, Spool, SpoolFailure, Upload};
+use crate::response::{BodySource, EarlyResponse, ProxyResponse, local_response};
+use crate::tables::CompiledBackend;
+use crate::upstream::{AttemptSummary, InstancePool, RequestContent, SpoolFailure, Upload, UploadSpool, UpstreamCall};
 
 /// Gets the response to a request that has its final form. An affinity cookie for the client is added to `cookies`.
 pub(super) async fn fetch(
     context: &mut RequestContext<'_>,
-    route: &Route,
-    destination: &Destination<'_>,
+    route: &MatchedRoute,
+    destination: &ChosenBackend<'_>,
     requester: &Arc<Requester>,
-    content: &Content,
+    content: &RequestContent,
     cache_key: Option<CacheKey>,
     cookies: &mut Vec<HeaderValue>,
 ) -> Result<ProxyResponse, EarlyResponse> {
@@ -44,7 +44,7 @@ pub(super) async fn fetch(
     }
 
     admit_to_service(context, route, destination.backend, requester)?;
-    let mut attempts = Attempts { instance: destination.sticky.clone(), ..Attempts::default() };
+    let mut attempts = AttemptSummary { instance: destination.sticky.clone(), ..AttemptSummary::default() };
     let result = loop {
         let result =
             call(context, route, destination.backend, content).exchange_for(Some(requester), &mut attempts).await;
@@ -67,7 +67,7 @@ pub(super) async fn fetch(
     record_attempts(context, route, destination.backend, &attempts);
     mirror::send_copies(context, route, content);
 
-    let mut response = result.map_err(|reason| failure_response(reason, &attempts))?.map(Source::Backend);
+    let mut response = result.map_err(|reason| failure_response(reason, &attempts))?.map(BodySource::Backend);
     if let Some(instance) = &attempts.instance {
         cookies.extend(destination.affinity_cookie(route, instance, context.client.scheme));
         transform::location(context, route, (destination.backend, instance.address), response.headers_mut());
@@ -79,8 +79,8 @@ pub(super) async fn fetch(
 /// Holds a request to the rule's `max_requests`.
 fn admit_to_service(
     context: &RequestContext<'_>,
-    route: &Route,
-    backend: &Backend,
+    route: &MatchedRoute,
+    backend: &CompiledBackend,
     requester: &Requester,
 ) -> Result<(), Reason> {
     let Some(max_requests) = route.rule().max_requests else { return Ok(()) };
@@ -98,7 +98,7 @@ fn admit_to_service(
 }
 
 /// The response for a request that has got none. It carries the instance's reset, for a connection that can pass it on.
-fn failure_response(reason: Reason, attempts: &Attempts) -> ProxyResponse {
+fn failure_response(reason: Reason, attempts: &AttemptSummary) -> ProxyResponse {
     let mut response = local_response(reason);
     if let Some(code) = attempts.reset {
         response.extensions_mut().insert(code);
@@ -117,7 +117,7 @@ pub(super) async fn inject_fault(
     rule: &Rule,
     fault: &FaultInjection,
 ) -> Result<(), EarlyResponse> {
-    context.record.series().count(Event::Fault);
+    context.record.series().count(ProxyEvent::Fault);
 
     let delay = fault.delay.map_or(Duration::ZERO, |delay| delay.duration());
     tokio::time::sleep(delay.min(rule.timeout())).await;
@@ -132,19 +132,23 @@ pub(super) async fn inject_fault(
 }
 
 /// Refuses a body that is declared too large. One of unknown length fails once it passes the limit.
-pub(super) fn accept_body(context: &RequestContext<'_>, route: &Route, body: RequestBody) -> Result<Content, Reason> {
+pub(super) fn accept_body(
+    context: &RequestContext<'_>,
+    route: &MatchedRoute,
+    body: RequestBody,
+) -> Result<RequestContent, Reason> {
     let max_bytes = route.rule().max_body.as_ref().map_or(u64::MAX, |size| size.0);
     if body.size_hint().lower() > max_bytes {
         return Err(Reason::BodyTooLarge);
     }
     if body.is_end_stream() {
-        return Ok(Content::NONE);
+        return Ok(RequestContent::NONE);
     }
-    Ok(Content::Upload(Upload::new(body, Box::new(route.trailer_filter()), max_bytes, context.record.started)))
+    Ok(RequestContent::Upload(Upload::new(body, Box::new(route.trailer_filter()), max_bytes, context.record.started)))
 }
 
 /// Whether the instance is to get a length that the client has not given.
-pub(super) fn must_buffer(context: &RequestContext<'_>, route: &Route, body: &RequestBody) -> bool {
+pub(super) fn must_buffer(context: &RequestContext<'_>, route: &MatchedRoute, body: &RequestBody) -> bool {
     route.plan().nginx.as_ref().is_some_and(|extras| extras.buffers_uploads)
         && body.size_hint().exact().is_none()
         && !tunnel::is_requested(context, route)
@@ -153,12 +157,12 @@ pub(super) fn must_buffer(context: &RequestContext<'_>, route: &Route, body: &Re
 /// Receives a whole body, and gives the request its length.
 pub(super) async fn buffer_body(
     context: &mut RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     body: RequestBody,
-) -> Result<Content, Reason> {
+) -> Result<RequestContent, Reason> {
     let rule = route.rule();
     let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
-    let spool = Spool::receive(body, max_bytes, rule.timeout()).await.map_err(|failure| {
+    let spool = UploadSpool::receive(body, max_bytes, rule.timeout()).await.map_err(|failure| {
         if let SpoolFailure::Disk(error) = &failure {
             context.record.describe(|line| line.cause = Some(format!("cannot store the upload: {error}")));
         }
@@ -170,11 +174,11 @@ pub(super) async fn buffer_body(
     headers.remove(header::TRANSFER_ENCODING);
     headers.remove(header::TRAILER);
     headers.insert(header::CONTENT_LENGTH, spool.size_hint().lower().into());
-    Ok(if spool.is_end_stream() { Content::NONE } else { Content::Upload(Upload::of_spool(spool)) })
+    Ok(if spool.is_end_stream() { RequestContent::NONE } else { RequestContent::Upload(Upload::of_spool(spool)) })
 }
 
 /// The request's key, if any rule of its site caches. It must be taken before the rule changes URL or credentials.
-pub(super) fn cache_key(context: &RequestContext<'_>, route: &Route) -> Option<CacheKey> {
+pub(super) fn cache_key(context: &RequestContext<'_>, route: &MatchedRoute) -> Option<CacheKey> {
     if !route.compiled.has_cache {
         return None;
     }
@@ -192,7 +196,7 @@ pub(super) fn cache_key(context: &RequestContext<'_>, route: &Route) -> Option<C
     Some(CacheKey { url, rule_id, audience })
 }
 
-fn has_user(context: &RequestContext<'_>, route: &Route) -> bool {
+fn has_user(context: &RequestContext<'_>, route: &MatchedRoute) -> bool {
     route.rule().authenticates()
         || route.compiled.client_auth.is_some()
         || context.head.headers.contains_key(header::AUTHORIZATION)
@@ -202,13 +206,13 @@ fn has_user(context: &RequestContext<'_>, route: &Route) -> bool {
 /// The cache's part in a request.
 enum CacheUse {
     Bypass,
-    Lookup(Box<Lookup>),
+    Lookup(Box<CacheLookup>),
     /// The request changes this URL if it succeeds.
     Invalidate(String),
 }
 
 impl CacheUse {
-    fn of(context: &RequestContext<'_>, route: &Route, content: &Content, key: Option<CacheKey>) -> Self {
+    fn of(context: &RequestContext<'_>, route: &MatchedRoute, content: &RequestContent, key: Option<CacheKey>) -> Self {
         let Some(key) = key else { return Self::Bypass };
         let head = &context.head;
         let is_cacheable = route.rule().cache
@@ -217,7 +221,7 @@ impl CacheUse {
             && cache::is_cacheable(&head.method, &head.headers);
 
         if is_cacheable {
-            Self::Lookup(Box::new(Lookup::new(&context.shared.cache, key, &head.headers)))
+            Self::Lookup(Box::new(CacheLookup::new(&context.shared.cache, key, &head.headers)))
         } else if head.method.is_safe() {
             Self::Bypass
         } else {
@@ -240,8 +244,13 @@ impl CacheUse {
     }
 }
 
-fn call<'a>(context: &'a RequestContext<'_>, route: &'a Route, backend: &'a Backend, content: &'a Content) -> Call<'a> {
-    Call {
+fn call<'a>(
+    context: &'a RequestContext<'_>,
+    route: &'a MatchedRoute,
+    backend: &'a CompiledBackend,
+    content: &'a RequestContent,
+) -> UpstreamCall<'a> {
+    UpstreamCall {
         pool: pool(route, backend),
         transport: &backend.transport,
         rule: route.rule(),
@@ -253,18 +262,23 @@ fn call<'a>(context: &'a RequestContext<'_>, route: &'a Route, backend: &'a Back
     }
 }
 
-fn pool<'a>(route: &'a Route, backend: &'a Backend) -> &'a Arc<Pool> {
+fn pool<'a>(route: &'a MatchedRoute, backend: &'a CompiledBackend) -> &'a Arc<InstancePool> {
     match &route.mode {
-        Mode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
-        Mode::Site(_) | Mode::Gateway { .. } => &backend.pool,
+        ProxyMode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
+        ProxyMode::Site(_) | ProxyMode::Gateway { .. } => &backend.pool,
     }
 }
 
-fn record_attempts(context: &mut RequestContext<'_>, route: &Route, backend: &Backend, attempts: &Attempts) {
+fn record_attempts(
+    context: &mut RequestContext<'_>,
+    route: &MatchedRoute,
+    backend: &CompiledBackend,
+    attempts: &AttemptSummary,
+) {
     let RequestContext { shared, record, .. } = context;
 
     // While `top` watches a Gateway, requests are counted by instance.
-    if let Mode::Gateway { .. } = route.mode
+    if let ProxyMode::Gateway { .. } = route.mode
         && let Some(instance) = &attempts.instance
         && shared.tables.load().is_counted
     {
@@ -272,8 +286,8 @@ fn record_attempts(context: &mut RequestContext<'_>, route: &Route, backend: &Ba
         record.count_under(&shared.observers.metrics.series(&route.compiled.name, &name));
     }
 
-    record.series().add(Event::Retry, attempts.count.saturating_sub(1).into());
-    record.series().add(Event::Ejection, attempts.ejections.into());
+    record.series().add(ProxyEvent::Retry, attempts.count.saturating_sub(1).into());
+    record.series().add(ProxyEvent::Ejection, attempts.ejections.into());
     record.describe(|line| {
         line.attempts = attempts.count;
         line.cause.clone_from(&attempts.cause);
@@ -282,10 +296,10 @@ fn record_attempts(context: &mut RequestContext<'_>, route: &Route, backend: &Ba
     });
 }
 
-fn record_cache_status(record: &mut Record, status: CacheStatus) {
+fn record_cache_status(record: &mut RequestRecord, status: CacheStatus) {
     let event = match status {
-        CacheStatus::Hit | CacheStatus::Revalidated => Event::CacheHit,
-        CacheStatus::Miss => Event::CacheMiss,
+        CacheStatus::Hit | CacheStatus::Revalidated => ProxyEvent::CacheHit,
+        CacheStatus::Miss => ProxyEvent::CacheMiss,
     };
     record.series().count(event);
     record.describe(|line| line.cache = Some(status.name().to_owned()));

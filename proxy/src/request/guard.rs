@@ -13,17 +13,17 @@ use overlay_routes::respond::FixedResponse;
 use overlay_routes::rewrite::{Redirect, Scheme};
 use overlay_routes::{Reason, closed, cors, forwarded};
 
-use super::context::{RequestContext, Route};
-use super::mode::{Mode, Network};
+use super::context::{MatchedRoute, RequestContext};
+use super::mode::{ClientNetwork, ProxyMode};
 use crate::clock::now_ms;
-use crate::filters::{Permission, Refusal};
-use crate::response::{EarlyResponse, ProxyResponse, Source, append_cookies, local_response_with, with_reason};
+use crate::filters::{AuthPermission, AuthRefusal};
+use crate::response::{BodySource, EarlyResponse, ProxyResponse, append_cookies, local_response_with, with_reason};
 
 /// Applies the rule's guards. It returns a permission if the rule authenticates.
 pub(super) async fn check(
     context: &mut RequestContext<'_>,
-    route: &Route,
-) -> Result<Option<Box<Permission>>, EarlyResponse> {
+    route: &MatchedRoute,
+) -> Result<Option<Box<AuthPermission>>, EarlyResponse> {
     let rule = route.rule();
 
     check_source(context, route)?;
@@ -55,12 +55,12 @@ pub(super) async fn check(
     Err(response.into())
 }
 
-fn refuse(context: &mut RequestContext<'_>, refusal: Refusal) -> EarlyResponse {
+fn refuse(context: &mut RequestContext<'_>, refusal: AuthRefusal) -> EarlyResponse {
     context.record.describe(|line| line.cause = refusal.cause);
     refusal.response
 }
 
-fn check_certificate(context: &mut RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {
+fn check_certificate(context: &mut RequestContext<'_>, route: &MatchedRoute) -> Result<(), EarlyResponse> {
     if let Some(clients) = &route.compiled.clients {
         let described = certificate::check(context, route, clients).map_err(|refusal| refuse(context, refusal))?;
         context.head.headers.extend(described);
@@ -71,9 +71,9 @@ fn check_certificate(context: &mut RequestContext<'_>, route: &Route) -> Result<
     Ok(())
 }
 
-fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reason> {
+fn check_source(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), Reason> {
     let rule = route.rule();
-    let is_hidden = matches!(route.mode, Mode::Site(Network::Host)) && !route.compiled.is_public(rule);
+    let is_hidden = matches!(route.mode, ProxyMode::Site(ClientNetwork::Host)) && !route.compiled.is_public(rule);
     if is_hidden || !rule.admits(context.client.address) {
         return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
     }
@@ -81,7 +81,7 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
     context.shared.tables.load().check_policy(&route.compiled, route.plan(), context.caller.addresses.client.ip())
 }
 
-fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {
+fn limit_rate(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), EarlyResponse> {
     let limits = route.compiled.site.settings.rate_limit.iter().chain(&route.rule().rate_limit);
     let limits = limits.zip(&route.plan().limit_ids);
 
@@ -101,7 +101,7 @@ fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyRe
 }
 
 /// The key that is equal for all requests that share a token bucket.
-fn bucket_key(context: &RequestContext<'_>, route: &Route, by: &LimitBy) -> Result<u64, Reason> {
+fn bucket_key(context: &RequestContext<'_>, route: &MatchedRoute, by: &LimitBy) -> Result<u64, Reason> {
     let secret = &context.shared.secret;
     let header_value = match by {
         LimitBy::Site => return Ok(0),
@@ -114,8 +114,8 @@ fn bucket_key(context: &RequestContext<'_>, route: &Route, by: &LimitBy) -> Resu
 
     let client = match route.mode {
         // The containers of a host share an IPv6 prefix.
-        Mode::Mesh(_) => context.client.address,
-        Mode::Site(_) | Mode::Gateway { .. } => client_key(context.client.address),
+        ProxyMode::Mesh(_) => context.client.address,
+        ProxyMode::Site(_) | ProxyMode::Gateway { .. } => client_key(context.client.address),
     };
     Ok(secret.hash_one(client))
 }
@@ -141,7 +141,7 @@ fn fixed_response(method: &Method, fixed: &FixedResponse) -> Result<ProxyRespons
         return Err(Reason::NoConnect);
     }
 
-    let mut response = ProxyResponse::new(Source::Memory(fixed.body.clone().into()));
+    let mut response = ProxyResponse::new(BodySource::Memory(fixed.body.clone().into()));
     *response.status_mut() = fixed.status;
     if !fixed.body.is_empty() {
         response.headers_mut().insert(header::CONTENT_TYPE, fixed.content_type());
@@ -152,7 +152,7 @@ fn fixed_response(method: &Method, fixed: &FixedResponse) -> Result<ProxyRespons
 
 fn redirect_response(
     context: &RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     redirect: &Redirect,
 ) -> Result<ProxyResponse, Reason> {
     let scheme = context.client.scheme;
@@ -162,9 +162,9 @@ fn redirect_response(
     let is_tls_offloaded = scheme == Scheme::Https && context.caller.tls.is_none();
     if redirect.port.is_none() && redirect.scheme.is_none() && !is_tls_offloaded {
         redirect.port = match route.mode {
-            Mode::Site(_) => None,
-            Mode::Gateway { port } => Some(port),
-            Mode::Mesh(_) => Some(context.caller.addresses.server.port()),
+            ProxyMode::Site(_) => None,
+            ProxyMode::Gateway { port } => Some(port),
+            ProxyMode::Mesh(_) => Some(context.caller.addresses.server.port()),
         };
     }
 

@@ -8,7 +8,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::Field;
 use overlay_routes::{Reason, forwarded};
 
-use super::context::{RequestContext, Route};
+use super::context::{MatchedRoute, RequestContext};
 use super::variables;
 use crate::response::ProxyResponse;
 
@@ -33,7 +33,7 @@ pub(super) fn promise_https(context: &mut RequestContext<'_>, extras: &NginxExtr
 /// Makes the changes that come before the guards, and prepares those to the response.
 pub(super) fn begin(
     context: &mut RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     received_chain: Option<HeaderValue>,
 ) -> Result<(), Reason> {
     let Some(extras) = &route.plan().nginx else { return Ok(()) };
@@ -82,7 +82,7 @@ pub(super) struct LastChanges<'a> {
 }
 
 impl<'a> LastChanges<'a> {
-    pub(super) fn prepare(context: &RequestContext<'_>, route: &'a Route) -> Result<Option<Self>, Reason> {
+    pub(super) fn prepare(context: &RequestContext<'_>, route: &'a MatchedRoute) -> Result<Option<Self>, Reason> {
         let Some(extras) = &route.plan().nginx else { return Ok(None) };
         Ok(Some(Self {
             extras,
@@ -92,7 +92,7 @@ impl<'a> LastChanges<'a> {
         }))
     }
 
-    pub(super) fn apply(self, context: &mut RequestContext<'_>, route: &Route) -> Result<(), Reason> {
+    pub(super) fn apply(self, context: &mut RequestContext<'_>, route: &MatchedRoute) -> Result<(), Reason> {
         let head = &mut context.head;
         let prefix = self.extras.forwarded_prefix_edit(route.rule().regex.as_ref(), &self.sent);
         for edit in prefix.into_iter().chain(self.headers) {
@@ -113,7 +113,7 @@ impl<'a> LastChanges<'a> {
 fn expand_all(
     edits: &[HeaderEdit],
     context: &RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
 ) -> Result<Vec<HeaderEdit<HeaderValue>>, Reason> {
     let mut remaining_bytes = MAX_EXPANDED_BYTES;
     let mut expanded = Vec::with_capacity(edits.len());

@@ -7,19 +7,21 @@ use hyper::http::request::Parts;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use super::context::{RequestContext, Route};
-use super::mode::Mode;
+use super::context::{MatchedRoute, RequestContext};
+use super::mode::ProxyMode;
 use super::tunnel;
-use crate::observe::Event;
+use crate::observe::ProxyEvent;
 use crate::tables::CompiledSite;
 use crate::tickets::Ticket;
-use crate::upstream::{Attempts, Call, Content, Downstream, Ends, Logins, Session};
+use crate::upstream::{
+    AttemptSummary, BoundLogins, Downstream, LoginSession, RequestContent, SocketAddresses, UpstreamCall,
+};
 
 /// The copies that may be in flight. A slow mirror loses the further ones.
 static IN_FLIGHT: Semaphore = Semaphore::const_new(256);
 
 /// Copies a request to each mirror whose share it falls into, if its whole body was kept.
-pub(super) fn send_copies(context: &RequestContext<'_>, route: &Route, content: &Content) {
+pub(super) fn send_copies(context: &RequestContext<'_>, route: &MatchedRoute, content: &RequestContent) {
     if tunnel::is_requested(context, route) {
         return;
     }
@@ -29,20 +31,20 @@ pub(super) fn send_copies(context: &RequestContext<'_>, route: &Route, content: 
             continue;
         }
         let Some((body, permit)) = content.whole().zip(IN_FLIGHT.try_acquire().ok()) else {
-            context.record.series().count(Event::MirrorSkipped);
+            context.record.series().count(ProxyEvent::MirrorSkipped);
             continue;
         };
 
         let ticket = match &route.mode {
-            Mode::Mesh(resolved) => Some(Arc::clone(&resolved.ticket)),
-            Mode::Site(_) | Mode::Gateway { .. } => None,
+            ProxyMode::Mesh(resolved) => Some(Arc::clone(&resolved.ticket)),
+            ProxyMode::Site(_) | ProxyMode::Gateway { .. } => None,
         };
         let copy = MirrorRequest {
             compiled: Arc::clone(&route.compiled),
             rule_index: route.rule_index,
             mirror_index,
             head: Parts::clone(&context.head),
-            content: Content::Whole(body),
+            content: RequestContent::Whole(body),
             addresses: context.caller.addresses,
             ticket,
             _permit: permit,
@@ -57,8 +59,8 @@ struct MirrorRequest {
     rule_index: usize,
     mirror_index: usize,
     head: Parts,
-    content: Content,
-    addresses: Ends,
+    content: RequestContent,
+    addresses: SocketAddresses,
     ticket: Option<Arc<Ticket>>,
     _permit: SemaphorePermit<'static>,
 }
@@ -70,9 +72,9 @@ impl MirrorRequest {
         let downstream = Downstream {
             addresses: self.addresses,
             client_pool: self.ticket.as_ref().map(|ticket| &ticket.client_pool),
-            session: Session { logins: &Logins::default(), client: self.addresses.client.ip() },
+            session: LoginSession { logins: &BoundLogins::default(), client: self.addresses.client.ip() },
         };
-        let call = Call {
+        let call = UpstreamCall {
             pool: &backend.pool,
             transport: &backend.transport,
             rule,
@@ -82,7 +84,7 @@ impl MirrorRequest {
             is_tunnel: false,
             started: Instant::now(),
         };
-        let Ok(response) = call.exchange(&mut Attempts::default()).await else { return };
+        let Ok(response) = call.exchange(&mut AttemptSummary::default()).await else { return };
 
         // Reading the body to its end keeps the connection.
         let mut body = response.into_body();

@@ -1,4 +1,4 @@
-//! The request pipeline. Sites, Gateways and the mesh share it, and [`Mode`] tells them apart.
+//! The request pipeline. Sites, Gateways and the mesh share it, and [`ProxyMode`] tells them apart.
 //!
 //! Each step of "The way of a request" in `docs/reference/proxy.md` is a function on the [`RequestContext`]:
 //!
@@ -38,24 +38,24 @@ use hyper::{Method, Response, StatusCode, Version};
 use overlay_routes::{ProxyDefinition, Reason};
 use tokio::time::Instant;
 
-pub(crate) use self::caller::{Caller, TlsSession};
-use self::context::{RequestContext, Route};
-use self::destination::Destination;
-pub(crate) use self::mode::{Mode, Network};
-pub(crate) use self::tunnel::{HALF_CLOSED_TIMEOUT, Tunnel};
+pub(crate) use self::caller::{CallerConnection, TlsSession};
+use self::context::{MatchedRoute, RequestContext};
+use self::destination::ChosenBackend;
+pub(crate) use self::mode::{ClientNetwork, ProxyMode};
+pub(crate) use self::tunnel::{ByteTunnel, HALF_CLOSED_TIMEOUT};
 use crate::clients::RequestPermit;
 use crate::clock::ms_at;
-use crate::filters::Permission;
+use crate::filters::AuthPermission;
 use crate::protocol::{ClientRequest, RequestBody, grpc};
 use crate::response::{
-    EarlyResponse, ProxyResponse, ResponseBody, Source, append_cookies, convert_for_grpc, local_response,
+    BodySource, EarlyResponse, ProxyResponse, ResponseBody, append_cookies, convert_for_grpc, local_response,
 };
-use crate::shared::{Shared, Stage};
+use crate::shared::{ProcessStage, SharedState};
 
 /// Takes a request through all steps, and returns its response.
 pub(crate) async fn handle(
-    shared: &'static Shared,
-    caller: &Caller,
+    shared: &'static SharedState,
+    caller: &CallerConnection,
     request: ClientRequest,
 ) -> Response<Box<ResponseBody>> {
     let started = Instant::now();
@@ -64,12 +64,12 @@ pub(crate) async fn handle(
     permit.active_ms.store(ms_at(started), Relaxed);
 
     let mode = match &caller.mode {
-        Mode::Site(network) => Ok(Mode::Site(*network)),
-        Mode::Gateway { port } => Ok(Mode::Gateway { port: *port }),
-        Mode::Mesh(ticket) => {
+        ProxyMode::Site(network) => Ok(ProxyMode::Site(*network)),
+        ProxyMode::Gateway { port } => Ok(ProxyMode::Gateway { port: *port }),
+        ProxyMode::Mesh(ticket) => {
             let identifying = pin!(routing::mesh::identify(shared, caller, ticket));
             let identified = permit.unless_evicted(identifying).await;
-            identified.unwrap_or(Err(Reason::ProxyBusy)).map(Mode::Mesh)
+            identified.unwrap_or(Err(Reason::ProxyBusy)).map(ProxyMode::Mesh)
         }
     };
 
@@ -109,7 +109,7 @@ pub(crate) async fn handle(
 fn admit(
     context: &RequestContext<'_>,
     permit: &Arc<RequestPermit>,
-    route: Option<&Route>,
+    route: Option<&MatchedRoute>,
     limits: &ProxyDefinition,
 ) -> Result<(), Reason> {
     if context.client.address != context.caller.addresses.client.ip() {
@@ -130,16 +130,16 @@ fn admit(
 /// Runs steps 4 to 6.
 async fn respond(
     context: &mut RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     body: RequestBody,
     tables_id: usize,
 ) -> Result<ProxyResponse, EarlyResponse> {
     let permission = guard::check(context, route).await.inspect_err(|_| context.count_under_site(route))?;
     admission::of_request(context, route, &body.requester.permit, tables_id);
-    let Permission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
+    let AuthPermission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
     let session_cookies = cookies.len();
 
-    let destination = Destination::choose(context, route);
+    let destination = ChosenBackend::choose(context, route);
     if let Some(fault) = forward::draw_fault(route.rule()) {
         Box::pin(forward::inject_fault(context, route.rule(), fault)).await?;
     }
@@ -182,7 +182,7 @@ fn deliver(
     // After an ambiguous request, the rest of its connection is not trusted either.
     let is_last = context.caller.permit.is_ending.load(Relaxed)
         || permit.evicted.is_raised()
-        || context.shared.has_reached(Stage::Leaving)
+        || context.shared.has_reached(ProcessStage::Leaving)
         || reason.is_some_and(|reason| reason.status() == StatusCode::BAD_REQUEST);
     if is_last && version != Version::HTTP_2 {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -194,7 +194,7 @@ fn deliver(
         convert_for_grpc(&mut response, reason);
     }
     if context.head.method == Method::HEAD && reason.is_some() {
-        *response.body_mut() = Source::default();
+        *response.body_mut() = BodySource::default();
     }
 
     response.map(|source| ResponseBody::new(source, context.record, permit))

@@ -9,10 +9,10 @@ use hyper::header;
 use overlay_routes::normalise::{self, CheckedRequest};
 use overlay_routes::{Reason, forwarded};
 
-use super::context::{RequestContext, Route};
-use super::mode::Mode;
+use super::context::{MatchedRoute, RequestContext};
+use super::mode::ProxyMode;
 use crate::response::EarlyResponse;
-use crate::tables::{CompiledSite, Tables};
+use crate::tables::{ActiveTables, CompiledSite};
 use crate::tickets::ResolvedTicket;
 
 /// The most characters of a path and of a user agent in logs.
@@ -21,19 +21,19 @@ const LOGGED_CHARS: usize = 256;
 /// Finds the route of a request. `mode` is an error if the mesh cannot identify the client.
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    tables: &Tables,
-    mode: Result<Mode<ResolvedTicket>, Reason>,
-) -> Result<Route, EarlyResponse> {
+    tables: &ActiveTables,
+    mode: Result<ProxyMode<ResolvedTicket>, Reason>,
+) -> Result<MatchedRoute, EarlyResponse> {
     let checked = match mode {
-        Ok(Mode::Site(_) | Mode::Gateway { .. }) => normalise::for_site(&mut context.head),
-        Ok(Mode::Mesh(_)) | Err(_) => normalise::framing(&mut context.head),
+        Ok(ProxyMode::Site(_) | ProxyMode::Gateway { .. }) => normalise::for_site(&mut context.head),
+        Ok(ProxyMode::Mesh(_)) | Err(_) => normalise::framing(&mut context.head),
     };
     record_request(context, checked.as_ref().ok());
 
     let routed = match (mode?, checked) {
-        (Mode::Mesh(resolved), checked) => return mesh::route(context, tables, resolved, checked),
-        (Mode::Site(network), Ok(checked)) => site::route(context, tables, network, checked),
-        (Mode::Gateway { port }, Ok(checked)) => gateway::route(context, tables, port, checked),
+        (ProxyMode::Mesh(resolved), checked) => return mesh::route(context, tables, resolved, checked),
+        (ProxyMode::Site(network), Ok(checked)) => site::route(context, tables, network, checked),
+        (ProxyMode::Gateway { port }, Ok(checked)) => gateway::route(context, tables, port, checked),
         (_, Err(reason)) => Err(reason.into()),
     };
     let route = routed.map_err(|refusal| health::intercept_probe(context, refusal))?;

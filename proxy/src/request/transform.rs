@@ -6,19 +6,19 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use overlay_routes::location::LocationRewrite;
 use overlay_routes::{Reason, cache, cors, forwarded};
 
-use super::context::{RequestContext, Route};
+use super::context::{MatchedRoute, RequestContext};
 use super::ingress::{self, LastChanges};
-use super::mode::Mode;
+use super::mode::ProxyMode;
 
 use crate::filters::compress;
 use crate::response::ProxyResponse;
-use crate::tables::Backend;
+use crate::tables::CompiledBackend;
 
 /// Gives a request the form in which the backend gets it. `identity` has the headers from authentication.
 pub(super) fn request(
     context: &mut RequestContext<'_>,
-    route: &Route,
-    backend: &Backend,
+    route: &MatchedRoute,
+    backend: &CompiledBackend,
     identity: HeaderMap,
 ) -> Result<(), Reason> {
     let last_changes = LastChanges::prepare(context, route)?;
@@ -50,8 +50,8 @@ pub(super) fn request(
 /// Leads an instance's redirect to itself through the proxy, if the rule says so.
 pub(super) fn location(
     context: &RequestContext<'_>,
-    route: &Route,
-    (backend, instance): (&Backend, SocketAddr),
+    route: &MatchedRoute,
+    (backend, instance): (&CompiledBackend, SocketAddr),
     response: &mut HeaderMap,
 ) {
     let rule = route.rule();
@@ -73,7 +73,7 @@ pub(super) fn location(
 /// Applies the rule's filters to a response, also to a local one.
 pub(super) fn response(
     context: &RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     allowed_origin: Option<HeaderValue>,
     response: &mut ProxyResponse,
 ) {
@@ -106,7 +106,7 @@ pub(super) fn response(
 }
 
 /// Replaces the client's claims about itself with what the proxy has verified.
-fn describe_client(context: &mut RequestContext<'_>, route: &Route, identity: HeaderMap) {
+fn describe_client(context: &mut RequestContext<'_>, route: &MatchedRoute, identity: HeaderMap) {
     if route.plan().nginx.is_some() {
         ingress::describe_scheme(context);
     }
@@ -118,8 +118,8 @@ fn describe_client(context: &mut RequestContext<'_>, route: &Route, identity: He
         forwarded::remove_alike(headers, protected);
     }
     match route.mode {
-        Mode::Site(_) | Mode::Gateway { .. } => context.client.add_forwarded_headers(route, headers),
-        Mode::Mesh(_) => {}
+        ProxyMode::Site(_) | ProxyMode::Gateway { .. } => context.client.add_forwarded_headers(route, headers),
+        ProxyMode::Mesh(_) => {}
     }
 
     if !identity.is_empty() {

@@ -16,14 +16,14 @@ use overlay_wire::service::Span;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use super::context::{RequestContext, Route};
+use super::context::{MatchedRoute, RequestContext};
 use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
-use crate::protocol::http1::Io;
-use crate::response::{ProxyResponse, ResponseBody, Source};
-use crate::stream::Stream;
-use crate::tables::Backend;
-use crate::upstream::{Ending, Instance};
+use crate::protocol::http1::Http1Io;
+use crate::response::{BodySource, ProxyResponse, ResponseBody};
+use crate::stream::MaybeTlsStream;
+use crate::tables::CompiledBackend;
+use crate::upstream::{DrainLimits, UpstreamInstance};
 
 /// The buffer of each direction: one record of TLS.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -32,7 +32,7 @@ pub(crate) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Passes the client's wish for an upgrade on. An instance that speaks HTTP/2 may know no HTTP/1.1, so it is asked
 /// only for a WebSocket.
-pub(super) fn offer_upgrade(headers: &mut HeaderMap, route: &Route, backend: &Backend) {
+pub(super) fn offer_upgrade(headers: &mut HeaderMap, route: &MatchedRoute, backend: &CompiledBackend) {
     let Some(protocols) = &route.checked.upgrade else { return };
     if backend.transport.protocol == UpstreamProtocol::Http2 && !route.checked.is_websocket {
         return;
@@ -43,7 +43,7 @@ pub(super) fn offer_upgrade(headers: &mut HeaderMap, route: &Route, backend: &Ba
 }
 
 /// Whether a request may turn its connection into a tunnel. Over HTTP/2, `CONNECT` is a stream like any other.
-pub(super) fn is_requested(context: &RequestContext<'_>, route: &Route) -> bool {
+pub(super) fn is_requested(context: &RequestContext<'_>, route: &MatchedRoute) -> bool {
     let is_upgrade = route.checked.upgrade.is_some() && context.head.headers.contains_key(header::UPGRADE);
     is_upgrade || context.head.method == Method::CONNECT && context.head.version != Version::HTTP_2
 }
@@ -58,7 +58,7 @@ pub(super) fn is_granted(context: &RequestContext<'_>, status: StatusCode) -> bo
 /// The tunnel keeps the connection's permit and the request's record, and depends on no table.
 pub(super) fn open(
     context: RequestContext<'_>,
-    route: &Route,
+    route: &MatchedRoute,
     mut response: ProxyResponse,
 ) -> Response<Box<ResponseBody>> {
     let RequestContext { caller, head, mut record, .. } = context;
@@ -69,9 +69,13 @@ pub(super) fn open(
 
     let idle_timeout = route.rule().idle_timeout();
     let is_public_websocket = route.checked.is_websocket && !caller.is_in_mesh();
-    let tunnel = Tunnel {
+    let tunnel = ByteTunnel {
         permit: Arc::clone(&caller.permit),
-        instance: if let Source::Backend(download) = &source { Some(Arc::clone(download.instance())) } else { None },
+        instance: if let BodySource::Backend(download) = &source {
+            Some(Arc::clone(download.instance()))
+        } else {
+            None
+        },
         drain_timeout: route.rule().drain_timeout.map(Span::duration),
         idle_timeout,
         half_closed_timeout: if is_public_websocket { HALF_CLOSED_TIMEOUT } else { idle_timeout },
@@ -90,9 +94,9 @@ pub(super) fn open(
     Response::from_parts(head, ResponseBody::tunnel())
 }
 
-pub(crate) struct Tunnel {
+pub(crate) struct ByteTunnel {
     pub(crate) permit: Arc<ConnectionPermit>,
-    pub(crate) instance: Option<Arc<Instance>>,
+    pub(crate) instance: Option<Arc<UpstreamInstance>>,
     pub(crate) drain_timeout: Option<Duration>,
     pub(crate) idle_timeout: Duration,
     /// The longest silence after one side has closed.
@@ -100,13 +104,13 @@ pub(crate) struct Tunnel {
 }
 
 pub(crate) struct TunnelEnd {
-    stream: Stream,
+    stream: MaybeTlsStream,
     /// The bytes that have been read from it already.
     early: Vec<u8>,
 }
 
-impl From<Stream> for TunnelEnd {
-    fn from(stream: Stream) -> Self {
+impl From<MaybeTlsStream> for TunnelEnd {
+    fn from(stream: MaybeTlsStream) -> Self {
         Self { stream, early: Vec::new() }
     }
 }
@@ -114,13 +118,13 @@ impl From<Stream> for TunnelEnd {
 impl TunnelEnd {
     /// Takes a connection back from hyper.
     async fn take(upgrade: OnUpgrade) -> Option<Self> {
-        let parts = upgrade.await.ok()?.downcast::<TokioIo<Io>>().ok()?;
-        let Io { stream, peeked, .. } = parts.io.into_inner();
+        let parts = upgrade.await.ok()?.downcast::<TokioIo<Http1Io>>().ok()?;
+        let Http1Io { stream, peeked, .. } = parts.io.into_inner();
         Some(Self { stream, early: [&parts.read_buf, peeked.as_slice()].concat() })
     }
 }
 
-impl Tunnel {
+impl ByteTunnel {
     /// Copies until both sides have closed or are silent for too long, and returns the bytes that the client got.
     ///
     /// Both are reset if one fails, the instance ends, or the connection has to give way.
@@ -174,7 +178,7 @@ impl Tunnel {
         let Some(instance) = &self.instance else { return std::future::pending().await };
         instance.ended.raised().await;
 
-        let drain_limits = Ending::new(instance, self.drain_timeout);
+        let drain_limits = DrainLimits::new(instance, self.drain_timeout);
         loop {
             let now = Instant::now();
             let silent_for = Duration::from_millis(now_ms().saturating_sub(self.permit.active_ms.load(Relaxed)));

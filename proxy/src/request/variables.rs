@@ -7,16 +7,16 @@ use hyper::header::{self, HeaderName};
 use overlay_routes::matching::field;
 use overlay_routes::variables::{NginxText, Variable, escape};
 
-use super::context::{RequestContext, Route};
+use super::context::{MatchedRoute, RequestContext};
 
-pub(super) fn expand(text: &NginxText, context: &RequestContext<'_>, route: &Route) -> Vec<u8> {
+pub(super) fn expand(text: &NginxText, context: &RequestContext<'_>, route: &MatchedRoute) -> Vec<u8> {
     text.expand(|variable, expanded| expanded.extend_from_slice(&value(variable, context, route).unwrap_or_default()))
 }
 
 pub(super) fn value<'a>(
     variable: &Variable,
     context: &'a RequestContext<'_>,
-    route: &'a Route,
+    route: &'a MatchedRoute,
 ) -> Option<Cow<'a, [u8]>> {
     let RequestContext { head, client, .. } = context;
     let origin = route.plan().nginx.as_ref().map(|extras| &extras.origin);

@@ -11,24 +11,29 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub(super) use self::watchdog::has_left_mesh;
-use crate::request::Caller;
-use crate::shared::Shared;
-use crate::stream::Stream;
+use crate::request::CallerConnection;
+use crate::shared::SharedState;
+use crate::stream::MaybeTlsStream;
 
 /// The most bytes of a request's head.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum ClientProtocol {
     Http1,
     Http2,
 }
 
-pub(super) fn spawn(shared: &'static Shared, stream: Stream, protocol: Protocol, caller: Caller) {
+pub(super) fn spawn(
+    shared: &'static SharedState,
+    stream: MaybeTlsStream,
+    protocol: ClientProtocol,
+    caller: CallerConnection,
+) {
     let caller = Arc::new(caller);
     match protocol {
-        Protocol::Http1 => tokio::spawn(http1::serve(shared, stream, caller)),
-        Protocol::Http2 => tokio::spawn(http2::serve(shared, stream, caller)),
+        ClientProtocol::Http1 => tokio::spawn(http1::serve(shared, stream, caller)),
+        ClientProtocol::Http2 => tokio::spawn(http2::serve(shared, stream, caller)),
     };
 }
 

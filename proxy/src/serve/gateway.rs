@@ -6,19 +6,19 @@ use anyhow::{Context as _, Result};
 use overlay_routes::gateway::ListenerMode as ListenerProtocol;
 use overlay_routes::site::TlsVersion;
 
-use super::handshake::Handshake;
-use super::opening::{Opening, Start};
+use super::handshake::PendingHandshake;
+use super::opening::{FirstRead, OpeningConnection};
 use super::passthrough;
-use crate::observe::Event;
-use crate::request::Mode;
+use crate::observe::ProxyEvent;
+use crate::request::ProxyMode;
 use crate::tables::PortKey;
 
-pub(super) async fn open(mut opening: Opening, port: u16) -> Result<()> {
+pub(super) async fn open(mut opening: OpeningConnection, port: u16) -> Result<()> {
     let protocol = opening.shared.tables.load().listeners.protocol(port);
 
     // On a plain stream the server may speak first.
     let client_speaks_first = protocol != Some(ListenerProtocol::Tcp) || opening.expects_proxy_header;
-    if client_speaks_first && opening.read_start().await? == Start::Closed {
+    if client_speaks_first && opening.read_start().await? == FirstRead::Closed {
         return Ok(());
     }
 
@@ -28,25 +28,25 @@ pub(super) async fn open(mut opening: Opening, port: u16) -> Result<()> {
             Ok(())
         }
         Some(protocol) if protocol.is_tls() => open_tls(opening, port).await,
-        _ => opening.serve_http(Mode::Gateway { port }).await,
+        _ => opening.serve_http(ProxyMode::Gateway { port }).await,
     }
 }
 
-fn pass_tcp(opening: Opening, port: u16) {
+fn pass_tcp(opening: OpeningConnection, port: u16) {
     let tables = opening.shared.tables.load();
     if let Some(compiled) = tables.listeners.nameless_site(PortKey::Tcp(port)) {
         tokio::spawn(passthrough::to_site(opening.into(), Arc::clone(compiled), String::new()));
     }
 }
 
-async fn open_tls(opening: Opening, port: u16) -> Result<()> {
+async fn open_tls(opening: OpeningConnection, port: u16) -> Result<()> {
     let shared = opening.shared;
-    let handshake = Handshake::read_hello(opening).await?;
+    let handshake = PendingHandshake::read_hello(opening).await?;
     let name = handshake.server_name().to_owned();
 
     let tables = shared.tables.load_full();
     let Some(listener) = tables.listeners.find(PortKey::Tcp(port), &name) else {
-        shared.observers.general.count(Event::NoCertificate);
+        shared.observers.general.count(ProxyEvent::NoCertificate);
         return Ok(());
     };
     let compiled = listener.sites.find(&name).cloned();
@@ -64,7 +64,7 @@ async fn open_tls(opening: Opening, port: u16) -> Result<()> {
         if let Some(config) = compiled.as_ref().and_then(|compiled| compiled.clients.as_ref()?.config.as_ref()) {
             offer.ask_for_host(config);
         }
-        return handshake.serve_https(offer, Mode::Gateway { port }).await;
+        return handshake.serve_https(offer, ProxyMode::Gateway { port }).await;
     }
 
     // The listener ends TLS for a protocol that the proxy does not know.

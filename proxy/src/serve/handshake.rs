@@ -15,41 +15,41 @@ use tokio_rustls::StartHandshake;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
 use tokio_rustls::rustls::{ProtocolVersion, ServerConfig};
 
-use super::connection::{self, Protocol};
-use super::opening::Opening;
+use super::connection::{self, ClientProtocol};
+use super::opening::OpeningConnection;
 use super::passthrough::RawConnection;
-use crate::observe::Record;
-use crate::request::{Caller, Mode, TlsSession};
-use crate::shared::Shared;
-use crate::stream::Stream;
+use crate::observe::RequestRecord;
+use crate::request::{CallerConnection, ProxyMode, TlsSession};
+use crate::shared::SharedState;
+use crate::stream::MaybeTlsStream;
 use crate::tables::ClientAuth;
 use crate::tickets::Ticket;
-use crate::tls::certificate::Certificate;
-use crate::tls::{self, ClientChain, Failure, Group, Peer, ServerSettings};
-use crate::upstream::Ends;
+use crate::tls::certificate::TlsCertificate;
+use crate::tls::{self, ClientChain, KeyExchangeGroup, ServerSettings, TlsFailure, TlsPeer};
+use crate::upstream::SocketAddresses;
 
 /// The largest hello, with the framing of its records.
 const MAX_HELLO_BYTES: usize = 32 * 1024;
 
 /// A connection whose hello has been read. All its bytes are still buffered, in case an instance gets them.
-pub(super) struct Handshake {
-    pub(super) opening: Opening,
+pub(super) struct PendingHandshake {
+    pub(super) opening: OpeningConnection,
     accepted: Accepted,
     server_name: Option<String>,
-    pub(super) group: Group,
+    pub(super) group: KeyExchangeGroup,
 }
 
 /// The proxy's side of one handshake.
-pub(super) struct Offer {
+pub(super) struct HandshakeOffer {
     pub(super) config: ServerConfig,
-    certificate: Arc<Certificate>,
+    certificate: Arc<TlsCertificate>,
     client_auth_id: Option<u64>,
     /// Whether the client's chain is kept for its requests to judge.
     keeps_chain: bool,
-    group: Group,
+    group: KeyExchangeGroup,
 }
 
-impl Offer {
+impl HandshakeOffer {
     /// Asks for the client certificate of one host, unless the listener has a requirement of its own.
     pub(super) fn ask_for_host(&mut self, settings: &ServerSettings) {
         if self.client_auth_id.is_none() {
@@ -59,8 +59,8 @@ impl Offer {
     }
 }
 
-impl Handshake {
-    pub(super) async fn read_hello(mut opening: Opening) -> Result<Self> {
+impl PendingHandshake {
+    pub(super) async fn read_hello(mut opening: OpeningConnection) -> Result<Self> {
         let mut acceptor = Acceptor::default();
         let mut fed_bytes = 0;
 
@@ -83,7 +83,7 @@ impl Handshake {
 
         let server_name =
             accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
-        let group = Group::choose(accepted.client_hello().named_groups().unwrap_or_default());
+        let group = KeyExchangeGroup::choose(accepted.client_hello().named_groups().unwrap_or_default());
         Ok(Self { opening, accepted, server_name, group })
     }
 
@@ -99,17 +99,17 @@ impl Handshake {
 
     pub(super) fn offer(
         &self,
-        certificate: Arc<Certificate>,
+        certificate: Arc<TlsCertificate>,
         client_auth: Option<&ClientAuth>,
         lowest: TlsVersion,
-    ) -> Offer {
+    ) -> HandshakeOffer {
         let base = match (client_auth, lowest) {
             (Some(auth), _) => &auth.config,
             (None, TlsVersion::Tls12) => &self.opening.shared.tls,
             (None, TlsVersion::Tls13) => &self.opening.shared.tls13_only,
         };
         let config = base.showing(Arc::clone(&certificate.key), self.group);
-        Offer {
+        HandshakeOffer {
             config,
             certificate,
             client_auth_id: client_auth.map(|auth| auth.id),
@@ -120,23 +120,24 @@ impl Handshake {
 
     /// Finishes the handshake of a connection that carries no requests for this proxy.
     pub(super) async fn terminate(self, config: ServerConfig) -> Result<RawConnection> {
-        let Opening { shared, socket, addresses, permit, .. } = self.opening;
+        let OpeningConnection { shared, socket, addresses, permit, .. } = self.opening;
         let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(config)).await;
         let stream =
             result.inspect_err(|error| report_refusal(shared, addresses, self.server_name.as_deref(), error))?;
-        Ok(RawConnection { shared, stream: Stream::Tls(Box::new(stream.into())), addresses, permit })
+        Ok(RawConnection { shared, stream: MaybeTlsStream::Tls(Box::new(stream.into())), addresses, permit })
     }
 
     /// Finishes the handshake, and serves HTTP.
-    pub(super) async fn serve_https(self, offer: Offer, mode: Mode<Arc<Ticket>>) -> Result<()> {
-        let Opening { shared, socket, buffered, addresses, permit, .. } = self.opening;
+    pub(super) async fn serve_https(self, offer: HandshakeOffer, mode: ProxyMode<Arc<Ticket>>) -> Result<()> {
+        let OpeningConnection { shared, socket, buffered, addresses, permit, .. } = self.opening;
         drop(buffered);
         let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(offer.config)).await;
         let stream =
             result.inspect_err(|error| report_refusal(shared, addresses, self.server_name.as_deref(), error))?;
 
         let (_, negotiated) = stream.get_ref();
-        let protocol = if negotiated.alpn_protocol() == Some(tls::HTTP2) { Protocol::Http2 } else { Protocol::Http1 };
+        let protocol =
+            if negotiated.alpn_protocol() == Some(tls::HTTP2) { ClientProtocol::Http2 } else { ClientProtocol::Http1 };
         let chain = negotiated.peer_certificates().unwrap_or_default();
         let identity = match chain {
             [leaf, ..] if offer.client_auth_id.is_some_and(|id| id != ClientAuth::UNVERIFIED) => identity_headers(leaf),
@@ -156,20 +157,25 @@ impl Handshake {
             identity,
             client_chain: offer.keeps_chain.then(|| ClientChain::new(chain).into()),
         };
-        let caller = Caller::new(mode, addresses, Some(session), permit);
-        connection::spawn(shared, Stream::Tls(Box::new(stream.into())), protocol, caller);
+        let caller = CallerConnection::new(mode, addresses, Some(session), permit);
+        connection::spawn(shared, MaybeTlsStream::Tls(Box::new(stream.into())), protocol, caller);
         Ok(())
     }
 }
 
 /// Reports a handshake that has failed through the client's certificate. It counts as one refused request.
-fn report_refusal(shared: &'static Shared, addresses: Ends, server_name: Option<&str>, error: &io::Error) {
-    let Some(failure) = Failure::of_client(error) else { return };
+fn report_refusal(
+    shared: &'static SharedState,
+    addresses: SocketAddresses,
+    server_name: Option<&str>,
+    error: &io::Error,
+) {
+    let Some(failure) = TlsFailure::of_client(error) else { return };
     let server_name = server_name.unwrap_or_default();
     let tables = shared.tables.load();
     let compiled = tables.sites.find(server_name);
 
-    let mut record = Record::new(&shared.observers, Instant::now(), tables.interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), tables.interest());
     if let Some(compiled) = compiled {
         record.count_under(compiled.series(&shared.observers));
     }
@@ -179,7 +185,7 @@ fn report_refusal(shared: &'static Shared, addresses: Ends, server_name: Option<
         line.protocol = "TLS".to_owned();
         line.host = server_name.to_owned();
         line.site = compiled.map(|compiled| compiled.name.clone());
-        line.cause = Some(failure.explain(Peer::Client));
+        line.cause = Some(failure.explain(TlsPeer::Client));
     });
     record.refuse(Reason::Unauthenticated);
 

@@ -20,24 +20,24 @@ use tokio::time::timeout;
 
 pub(crate) use self::listen::{listen, prepare};
 
-use self::opening::Opening;
-use crate::observe::Event;
-use crate::request::Network;
-use crate::shared::{Shared, Stage};
+use self::opening::OpeningConnection;
+use crate::observe::ProxyEvent;
+use crate::request::ClientNetwork;
+use crate::shared::{ProcessStage, SharedState};
 use crate::socket::Socket;
-use crate::upstream::Ends;
+use crate::upstream::SocketAddresses;
 
 /// The time for the PROXY header and the TLS handshake, or for the first bytes.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after `accept` has failed, as it does when no descriptor is left.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// The purpose of a listening socket, which decides the [mode](crate::request::Mode) of its connections.
+/// The purpose of a listening socket, which decides the [mode](crate::request::ProxyMode) of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListenerKind {
     Site {
         scheme: Scheme,
-        network: Network,
+        network: ClientNetwork,
     },
     /// The Gateway's listeners at this port decide the protocol.
     Gateway {
@@ -48,13 +48,13 @@ pub(crate) enum ListenerKind {
 
 impl ListenerKind {
     fn may_have_load_balancer(self) -> bool {
-        matches!(self, Self::Site { network: Network::Host, .. } | Self::Gateway { .. })
+        matches!(self, Self::Site { network: ClientNetwork::Host, .. } | Self::Gateway { .. })
     }
 }
 
 /// Accepts connections until the process stops serving.
-pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, kind: ListenerKind) {
-    let mut replaced = std::pin::pin!(shared.reach(Stage::Replaced));
+pub(crate) async fn accept(shared: &'static SharedState, listener: TcpListener, kind: ListenerKind) {
+    let mut replaced = std::pin::pin!(shared.reach(ProcessStage::Replaced));
     loop {
         let accepted = tokio::select! {
             biased;
@@ -62,22 +62,22 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, kind:
             accepted = listener.accept() => accepted,
         };
         let Ok((tcp, client)) = accepted else {
-            shared.observers.general.count(Event::AcceptFailed);
+            shared.observers.general.count(ProxyEvent::AcceptFailed);
             tokio::time::sleep(RETRY_AFTER).await;
             continue;
         };
         let Ok(server) = tcp.local_addr() else {
-            shared.observers.general.count(Event::ConnectionRefused);
+            shared.observers.general.count(ProxyEvent::ConnectionRefused);
             continue;
         };
 
-        let addresses = Ends { client: canonical(client), server: canonical(server) };
+        let addresses = SocketAddresses { client: canonical(client), server: canonical(server) };
         admit(shared, kind, Socket::Tcp(tcp), addresses);
     }
 }
 
 /// Serves a new connection in the background, or closes it if there is no room for it.
-pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket, addresses: Ends) {
+pub(crate) fn admit(shared: &'static SharedState, kind: ListenerKind, socket: Socket, addresses: SocketAddresses) {
     let tables = shared.tables.load();
     let settings = &tables.settings;
     let peer = addresses.client.ip();
@@ -89,14 +89,15 @@ pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket,
     if let Some(permit) = shared.clients.accept(peer, settings)
         && (is_client_unknown || opening::admit_public(shared, &permit, peer))
     {
-        let opening = Opening { shared, socket, buffered: Vec::new(), addresses, permit, expects_proxy_header };
+        let opening =
+            OpeningConnection { shared, socket, buffered: Vec::new(), addresses, permit, expects_proxy_header };
         tokio::spawn(open(opening, kind));
     } else {
-        shared.observers.general.count(Event::ConnectionRefused);
+        shared.observers.general.count(ProxyEvent::ConnectionRefused);
     }
 }
 
-async fn check_memory(shared: &'static Shared) {
+async fn check_memory(shared: &'static SharedState) {
     loop {
         let interval = shared.clients.check_memory(&shared.tables.load().settings);
         tokio::time::sleep(interval).await;
@@ -104,7 +105,7 @@ async fn check_memory(shared: &'static Shared) {
 }
 
 /// Finds out what a connection speaks, and hands it to a new task that holds only what this protocol needs.
-async fn open(opening: Opening, kind: ListenerKind) {
+async fn open(opening: OpeningConnection, kind: ListenerKind) {
     let shared = opening.shared;
     let client = opening.addresses.client;
     let permit = Arc::clone(&opening.permit);
@@ -119,7 +120,7 @@ async fn open(opening: Opening, kind: ListenerKind) {
         }
     });
     if let Some(Err(error)) = permit.evicted.unless_raised(opened).await {
-        shared.observers.general.count(Event::OpeningFailed);
+        shared.observers.general.count(ProxyEvent::OpeningFailed);
         tracing::debug!(%client, %error, "a connection has ended before its first request");
     }
 }

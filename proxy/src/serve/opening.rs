@@ -7,14 +7,14 @@ use anyhow::{Result, bail, ensure};
 use overlay_routes::proxy_protocol::{self, ProxyHeader};
 use tokio::io::AsyncReadExt as _;
 
-use super::connection::{self, Protocol};
+use super::connection::{self, ClientProtocol};
 use crate::clients::{ClientId, ConnectionPermit};
-use crate::request::{Caller, Mode};
-use crate::shared::Shared;
+use crate::request::{CallerConnection, ProxyMode};
+use crate::shared::SharedState;
 use crate::socket::Socket;
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::tickets::Ticket;
-use crate::upstream::Ends;
+use crate::upstream::SocketAddresses;
 
 /// The start of a connection of HTTP/2 without TLS (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0";
@@ -22,45 +22,50 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0";
 const READ_BYTES: usize = 2048;
 
 /// A connection whose protocol is not known yet.
-pub(super) struct Opening {
-    pub(super) shared: &'static Shared,
+pub(super) struct OpeningConnection {
+    pub(super) shared: &'static SharedState,
     pub(super) socket: Socket,
     /// The bytes that have been read from it.
     pub(super) buffered: Vec<u8>,
-    pub(super) addresses: Ends,
+    pub(super) addresses: SocketAddresses,
     pub(super) permit: Arc<ConnectionPermit>,
     pub(super) expects_proxy_header: bool,
 }
 
 /// The first thing that a client does.
 #[derive(PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum FirstRead {
     Data,
     /// It leaves without sending anything, as health checks do. That is not a failure.
     Closed,
 }
 
-impl Opening {
+impl OpeningConnection {
     /// Waits for the first bytes, and consumes the PROXY header if one is expected.
-    pub(super) async fn read_start(&mut self) -> Result<Start> {
+    pub(super) async fn read_start(&mut self) -> Result<FirstRead> {
         if self.socket.read_buf(&mut self.buffered).await.unwrap_or(0) == 0 {
-            return Ok(Start::Closed);
+            return Ok(FirstRead::Closed);
         }
         if self.expects_proxy_header {
             self.read_proxy_header().await?;
         }
-        Ok(Start::Data)
+        Ok(FirstRead::Data)
     }
 
     /// Serves HTTP without TLS.
-    pub(super) async fn serve_http(mut self, mode: Mode<Arc<Ticket>>) -> Result<()> {
+    pub(super) async fn serve_http(mut self, mode: ProxyMode<Arc<Ticket>>) -> Result<()> {
         while self.buffered.len() < PREFACE.len() && PREFACE.starts_with(&self.buffered) {
             self.read_more().await?;
         }
-        let protocol = if self.buffered.starts_with(PREFACE) { Protocol::Http2 } else { Protocol::Http1 };
+        let protocol = if self.buffered.starts_with(PREFACE) { ClientProtocol::Http2 } else { ClientProtocol::Http1 };
 
-        let stream = Stream::Plain(self.socket, self.buffered.into());
-        connection::spawn(self.shared, stream, protocol, Caller::new(mode, self.addresses, None, self.permit));
+        let stream = MaybeTlsStream::Plain(self.socket, self.buffered.into());
+        connection::spawn(
+            self.shared,
+            stream,
+            protocol,
+            CallerConnection::new(mode, self.addresses, None, self.permit),
+        );
         Ok(())
     }
 
@@ -82,7 +87,7 @@ impl Opening {
 
         let is_admitted = match addresses {
             Some((client, server)) => {
-                self.addresses = Ends { client, server };
+                self.addresses = SocketAddresses { client, server };
                 admit_public(self.shared, &self.permit, client.ip())
             }
             None => self.shared.clients.admit_intermediary(&self.permit, &self.shared.tables.load().settings),
@@ -93,7 +98,7 @@ impl Opening {
 }
 
 /// Finds room for a connection to a site or a Gateway.
-pub(super) fn admit_public(shared: &Shared, permit: &Arc<ConnectionPermit>, client: IpAddr) -> bool {
+pub(super) fn admit_public(shared: &SharedState, permit: &Arc<ConnectionPermit>, client: IpAddr) -> bool {
     let tables = shared.tables.load();
     let settings = &tables.settings;
     if tables.is_intermediary(client) {

@@ -12,15 +12,15 @@ use overlay_routes::balance::AttemptOutcome;
 use overlay_routes::rule::UpstreamProtocol;
 use tokio::time::Instant;
 
-use super::opening::Opening;
+use super::opening::OpeningConnection;
 use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
-use crate::observe::{Event, Record};
-use crate::request::{HALF_CLOSED_TIMEOUT, Tunnel};
-use crate::shared::Shared;
-use crate::stream::Stream;
-use crate::tables::{Backend, CompiledSite};
-use crate::upstream::{Ends, Instance, dial};
+use crate::observe::{ProxyEvent, RequestRecord};
+use crate::request::{ByteTunnel, HALF_CLOSED_TIMEOUT};
+use crate::shared::SharedState;
+use crate::stream::MaybeTlsStream;
+use crate::tables::{CompiledBackend, CompiledSite};
+use crate::upstream::{SocketAddresses, UpstreamInstance, dial};
 
 /// The most attempts to connect.
 const MAX_ATTEMPTS: usize = 3;
@@ -29,31 +29,31 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A connection whose bytes are passed on as they are.
 pub(super) struct RawConnection {
-    pub(super) shared: &'static Shared,
-    pub(super) stream: Stream,
-    pub(super) addresses: Ends,
+    pub(super) shared: &'static SharedState,
+    pub(super) stream: MaybeTlsStream,
+    pub(super) addresses: SocketAddresses,
     pub(super) permit: Arc<ConnectionPermit>,
 }
 
-impl From<Opening> for RawConnection {
-    fn from(opening: Opening) -> Self {
-        let Opening { shared, socket, buffered, addresses, permit, .. } = opening;
-        Self { shared, stream: Stream::Plain(socket, buffered.into()), addresses, permit }
+impl From<OpeningConnection> for RawConnection {
+    fn from(opening: OpeningConnection) -> Self {
+        let OpeningConnection { shared, socket, buffered, addresses, permit, .. } = opening;
+        Self { shared, stream: MaybeTlsStream::Plain(socket, buffered.into()), addresses, permit }
     }
 }
 
 pub(super) async fn to_daemon(connection: RawConnection, daemon: SocketAddr) {
     let Ok(socket) = dial(daemon).await else {
-        return connection.shared.observers.general.count(Event::StreamRefused);
+        return connection.shared.observers.general.count(ProxyEvent::StreamRefused);
     };
-    let tunnel = Tunnel {
+    let tunnel = ByteTunnel {
         permit: connection.permit,
         instance: None,
         drain_timeout: None,
         idle_timeout: STREAM_IDLE_TIMEOUT,
         half_closed_timeout: HALF_CLOSED_TIMEOUT,
     };
-    tunnel.join(connection.stream.into(), Stream::Plain(socket, Bytes::new()).into()).await;
+    tunnel.join(connection.stream.into(), MaybeTlsStream::Plain(socket, Bytes::new()).into()).await;
 }
 
 /// The connection counts as one request, with status 200 once an instance has it. Plain TCP has an empty `server_name`.
@@ -61,7 +61,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     let RawConnection { shared, stream, addresses, permit } = connection;
     let Some(rule) = compiled.site.rules.first() else { return };
     let Some(plan) = compiled.plans.first() else { return };
-    let mut record = Record::new(&shared.observers, Instant::now(), shared.tables.load().interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().interest());
     record.count_under_route(rule);
 
     if let Some(reason) = plan.refusal {
@@ -93,7 +93,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     };
     record.begin_response(StatusCode::OK);
 
-    let tunnel = Tunnel {
+    let tunnel = ByteTunnel {
         permit,
         instance: Some(Arc::clone(&instance)),
         drain_timeout: rule.drain_timeout.map(|timeout| timeout.duration()),
@@ -106,7 +106,11 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
 }
 
 /// Tries different instances until one accepts the connection.
-async fn connect(backend: &Backend, addresses: Ends, record: &mut Record) -> Result<(Stream, Arc<Instance>), Reason> {
+async fn connect(
+    backend: &CompiledBackend,
+    addresses: SocketAddresses,
+    record: &mut RequestRecord,
+) -> Result<(MaybeTlsStream, Arc<UpstreamInstance>), Reason> {
     let mut tried = Vec::new();
     let mut instance = backend.pool.choose(&tried, now_ms())?;
 

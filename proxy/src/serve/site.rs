@@ -10,30 +10,30 @@ use overlay_routes::names::certificate_names;
 use overlay_routes::rewrite::Scheme;
 use tokio::io::AsyncWriteExt as _;
 
-use super::handshake::Handshake;
-use super::opening::{Opening, Start};
+use super::handshake::PendingHandshake;
+use super::opening::{FirstRead, OpeningConnection};
 use super::passthrough;
-use crate::observe::Event;
-use crate::request::{Mode, Network, admission};
-use crate::tables::{Origin, SiteClient};
+use crate::observe::ProxyEvent;
+use crate::request::{ClientNetwork, ProxyMode, admission};
+use crate::tables::{ClientOrigin, SiteClient};
 use crate::tls;
 
 /// A record with the fatal alert `unrecognized_name` (RFC 6066, section 3).
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
-pub(super) async fn open(mut opening: Opening, scheme: Scheme, network: Network) -> Result<()> {
-    if opening.read_start().await? == Start::Closed {
+pub(super) async fn open(mut opening: OpeningConnection, scheme: Scheme, network: ClientNetwork) -> Result<()> {
+    if opening.read_start().await? == FirstRead::Closed {
         return Ok(());
     }
     match scheme {
-        Scheme::Http => opening.serve_http(Mode::Site(network)).await,
+        Scheme::Http => opening.serve_http(ProxyMode::Site(network)).await,
         Scheme::Https => open_tls(opening, network).await,
     }
 }
 
-async fn open_tls(opening: Opening, network: Network) -> Result<()> {
+async fn open_tls(opening: OpeningConnection, network: ClientNetwork) -> Result<()> {
     let shared = opening.shared;
-    let mut handshake = Handshake::read_hello(opening).await?;
+    let mut handshake = PendingHandshake::read_hello(opening).await?;
     let tables = shared.tables.load_full();
     let name = handshake.server_name();
 
@@ -54,15 +54,20 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
     }
 
     let peer = handshake.opening.addresses.client.ip();
-    let client =
-        SiteClient { network, peer, origin: if tables.is_intermediary(peer) { Origin::Unknown } else { Origin::Peer } };
-    let compiled =
-        tables.site_for(name, &client).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
+    let client = SiteClient {
+        network,
+        peer,
+        origin: if tables.is_intermediary(peer) { ClientOrigin::Unknown } else { ClientOrigin::Peer },
+    };
+    let compiled = tables
+        .site_for(name, &client)
+        .filter(|compiled| network == ClientNetwork::Overlay || compiled.has_public_rule());
     if let Some(compiled) = compiled
         && compiled.site.settings.passthrough
     {
         // No request will name another client, so the address of a proxy in front has to be on the list itself.
-        let origin = if client.origin == Origin::Unknown { Origin::Forwarded(peer) } else { Origin::Peer };
+        let origin =
+            if client.origin == ClientOrigin::Unknown { ClientOrigin::Forwarded(peer) } else { ClientOrigin::Peer };
         let client = SiteClient { origin, ..client };
         if tables.site_for(name, &client).is_none() {
             return Ok(handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?);
@@ -80,7 +85,7 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
     let wildcard = is_hidden.then(|| certificate_names(name).nth(1).unwrap_or_default());
     let shown = wildcard.as_deref().unwrap_or(name);
     let Some(certificate) = shared.certificates.pick(compiled.map(Arc::as_ref), shown, &tables) else {
-        shared.observers.general.count(Event::NoCertificate);
+        shared.observers.general.count(ProxyEvent::NoCertificate);
         handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?;
         return Ok(());
     };
@@ -90,5 +95,5 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
 
     // A slow client must not keep old tables alive.
     drop(tables);
-    handshake.serve_https(offer, Mode::Site(network)).await
+    handshake.serve_https(offer, ProxyMode::Site(network)).await
 }

@@ -3,8 +3,8 @@
 use overlay_routes::rewrite::Scheme;
 
 use super::ListenerKind;
-use crate::request::Network;
-use crate::shared::Stage;
+use crate::request::ClientNetwork;
+use crate::shared::ProcessStage;
 use crate::testing::http2::{self, PREFACE, SETTINGS};
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, in_every_mode, serve, sleep_secs, until_idle};
 
@@ -108,7 +108,7 @@ async fn replaced_proxy_tells_busy_clients_to_leave_and_closes_idle_ones_later()
     let mut busy = proxy.connect();
     idle.request("GET web", &[]).await;
     busy.request("GET web", &[]).await;
-    proxy.shared.enter(Stage::Replaced);
+    proxy.shared.enter(ProcessStage::Replaced);
 
     sleep_secs(4).await;
     assert_eq!(busy.request("GET web", &[]).await.header("connection"), "close");
@@ -121,7 +121,7 @@ async fn replaced_proxy_tells_busy_clients_to_leave_and_closes_idle_ones_later()
 #[tokio::test(start_paused = true)]
 async fn leaving_proxy_serves_new_connections_and_keeps_none_alive() {
     let (proxy, _backend) = serve(Kind::Gateway, "");
-    proxy.shared.enter(Stage::Leaving);
+    proxy.shared.enter(ProcessStage::Leaving);
 
     let response = proxy.request("GET web", &[]).await;
     assert_eq!((response.verdict(), response.header("connection")), (OK, "close"));
@@ -168,7 +168,7 @@ async fn download_may_pause_for_the_send_timeout() {
 async fn private_site_is_like_any_unknown_name_outside_the_overlay() {
     let (mut proxy, backend) = serve(Kind::Site, "private = true");
     proxy.configure(&format!("trusted = '{OTHER_CLIENT}'"));
-    let inside = ListenerKind::Site { scheme: Scheme::Http, network: Network::Overlay };
+    let inside = ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Overlay };
 
     for wildcard in [(404, "no_site"), (200, "fixed_response")] {
         for mut stranger in [proxy.connect(), proxy.connect_to(inside, OTHER_CLIENT)] {

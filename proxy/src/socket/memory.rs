@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 const BUFFER_BYTES: usize = 256 * 1024;
 
 #[derive(Clone)]
-enum Port {
+enum MemoryPort {
     Open(mpsc::UnboundedSender<DuplexStream>),
     Silent,
 }
 
 thread_local! {
-    static PORTS: RefCell<Option<HashMap<SocketAddr, Port>>> = const { RefCell::new(None) };
+    static PORTS: RefCell<Option<HashMap<SocketAddr, MemoryPort>>> = const { RefCell::new(None) };
 }
 
 /// Keeps all further connections of this thread in memory.
@@ -36,13 +36,13 @@ pub(crate) fn is_enabled() -> bool {
 /// Accepts connections at an address until the receiver is dropped.
 pub(crate) fn listen(address: SocketAddr) -> mpsc::UnboundedReceiver<DuplexStream> {
     let (sender, receiver) = mpsc::unbounded_channel();
-    insert(address, Port::Open(sender));
+    insert(address, MemoryPort::Open(sender));
     receiver
 }
 
 /// Makes attempts to connect to an address hang, as they do when its host is down.
 pub(crate) fn silence(address: SocketAddr) {
-    insert(address, Port::Silent);
+    insert(address, MemoryPort::Silent);
 }
 
 /// Makes an address lead to the port that is at another one now.
@@ -57,20 +57,20 @@ pub(crate) fn pipe() -> (DuplexStream, DuplexStream) {
 
 pub(crate) async fn connect(address: SocketAddr) -> io::Result<DuplexStream> {
     match find(address) {
-        Some(Port::Open(listener)) => {
+        Some(MemoryPort::Open(listener)) => {
             let (client, server) = pipe();
             listener.send(server).map_err(|_| io::ErrorKind::ConnectionRefused)?;
             Ok(client)
         }
-        Some(Port::Silent) => std::future::pending().await,
+        Some(MemoryPort::Silent) => std::future::pending().await,
         None => Err(io::ErrorKind::ConnectionRefused.into()),
     }
 }
 
-fn find(address: SocketAddr) -> Option<Port> {
+fn find(address: SocketAddr) -> Option<MemoryPort> {
     PORTS.with_borrow(|ports| ports.as_ref()?.get(&address).cloned())
 }
 
-fn insert(address: SocketAddr, port: Port) {
+fn insert(address: SocketAddr, port: MemoryPort) {
     PORTS.with_borrow_mut(|ports| ports.as_mut().expect("the network is enabled").insert(address, port));
 }

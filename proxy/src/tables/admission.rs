@@ -1,6 +1,6 @@
 //! Applies a site's new guards to the requests, tunnels and connections that it has let in already.
 //!
-//! Each of them keeps an [`Admission`], which is judged again whenever the tables change. A site that is removed cuts nothing.
+//! Each of them keeps an [`SiteAdmission`], which is judged again whenever the tables change. A site that is removed cuts nothing.
 
 use std::sync::Arc;
 
@@ -9,12 +9,12 @@ use overlay_routes::site::TlsVersion;
 use overlay_routes::{Reason, guards, normalise};
 use parking_lot::Mutex;
 
-use super::{CompiledSite, Network, SiteClient, Tables};
-use crate::clients::Clients;
+use super::{ActiveTables, ClientNetwork, CompiledSite, SiteClient};
+use crate::clients::ClientLimiter;
 
 /// The inputs on which a request, or a connection that is passed through, was admitted to a site.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct SiteAdmission {
     pub(crate) client: SiteClient,
     /// The host, followed by the path and query. It is a copy, because the request's own would keep the connection's buffer alive.
     pub(crate) url: String,
@@ -27,7 +27,7 @@ pub(crate) struct Admission {
 }
 
 /// Cuts everything that the new tables would refuse.
-pub(crate) fn enforce(clients: &Clients, before: &Tables, tables: &Tables) {
+pub(crate) fn enforce(clients: &ClientLimiter, before: &ActiveTables, tables: &ActiveTables) {
     let is_newly_hidden = |compiled: &&Arc<CompiledSite>| {
         compiled.site.settings.is_hidden() && before.sites.find(&compiled.name).is_some_and(|old| old.id != compiled.id)
     };
@@ -38,10 +38,10 @@ pub(crate) fn enforce(clients: &Clients, before: &Tables, tables: &Tables) {
 
     for connection in clients.open_connections() {
         let last = connection.last_admission.lock().clone();
-        let Some(last) = last.as_ref().and_then(|last| last.downcast_ref::<Admission>()) else { continue };
+        let Some(last) = last.as_ref().and_then(|last| last.downcast_ref::<SiteAdmission>()) else { continue };
         let requests = connection.requests_in_flight();
         for request in &requests {
-            let admission = request.admission.get().and_then(|admission| admission.downcast_ref::<Admission>());
+            let admission = request.admission.get().and_then(|admission| admission.downcast_ref::<SiteAdmission>());
             if admission.is_some_and(|admission| !admission.renew(tables)) {
                 request.evict();
             }
@@ -60,13 +60,13 @@ pub(crate) fn enforce(clients: &Clients, before: &Tables, tables: &Tables) {
 }
 
 /// Whether a client gets the narrowest site that has a name.
-fn is_shown(tables: &Tables, name: &str, client: &SiteClient) -> bool {
+fn is_shown(tables: &ActiveTables, name: &str, client: &SiteClient) -> bool {
     tables.site_for(name, client).map(Arc::as_ptr) == tables.sites.find(name).map(Arc::as_ptr)
 }
 
-impl Admission {
+impl SiteAdmission {
     /// Returns whether these tables would let it in too, and takes their rule if so.
-    pub(crate) fn renew(&self, tables: &Tables) -> bool {
+    pub(crate) fn renew(&self, tables: &ActiveTables) -> bool {
         let host = &self.url[..self.host_bytes];
         let mut rule = self.rule.lock();
         let Some(compiled) = tables.site_for(host, &self.client) else { return tables.sites.find(host).is_none() };
@@ -90,7 +90,13 @@ impl Admission {
     }
 
     /// Finds its rule in another site. Its headers are gone, so it keeps a rule that has matched them.
-    fn route(&self, old: &CompiledSite, index: usize, new: &CompiledSite, tables: &Tables) -> Result<usize, Reason> {
+    fn route(
+        &self,
+        old: &CompiledSite,
+        index: usize,
+        new: &CompiledSite,
+        tables: &ActiveTables,
+    ) -> Result<usize, Reason> {
         let old = &old.site.rules[index];
         if !old.header.is_empty()
             && let Some(equivalent) = guards::equivalent_rule(old, &new.site)
@@ -113,7 +119,7 @@ impl Admission {
 
         !is_blocked
             && rule.admits(self.client.address())
-            && (self.client.network == Network::Overlay || compiled.is_public(rule))
+            && (self.client.network == ClientNetwork::Overlay || compiled.is_public(rule))
             && compiled.client_auth_id().is_none_or(|id| client_auth == Some(Some(id)))
             && version.is_none_or(|version| version >= compiled.site.settings.min_tls.unwrap_or_default())
     }

@@ -12,11 +12,11 @@ use overlay_routes::names::HostNameMap;
 use overlay_routes::{ProxyDefinition, ValidationError, placeholder};
 use overlay_wire::gossip::sites::Subject;
 
-use super::devices::Devices;
+use super::devices::DeviceTable;
 use super::site::CompiledSite;
-use super::{Listed, Tables};
+use super::{ActiveTables, VisitorTable};
 use crate::status::problem;
-use crate::upstream::{Instance, Member, Pool};
+use crate::upstream::{InstancePool, PoolMember, UpstreamInstance};
 
 /// How long a pool that no site names any more keeps its instances, for the requests that have just chosen it.
 const ORPHAN_MS: u64 = 10_000;
@@ -31,27 +31,27 @@ struct InstanceKey {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Compiler {
+pub(crate) struct TablesCompiler {
     pools: BTreeMap<String, KnownPool>,
-    instances: BTreeMap<InstanceKey, Arc<Instance>>,
+    instances: BTreeMap<InstanceKey, Arc<UpstreamInstance>>,
     refused_sites: Vec<Problem>,
     refused_settings: Option<Problem>,
 }
 
 #[derive(Debug, Default)]
 struct KnownPool {
-    pool: Arc<Pool>,
+    pool: Arc<InstancePool>,
     /// Its instances, as the daemon last listed them.
     specs: Vec<PoolInstance>,
     shares: Option<PoolShares>,
-    unlisted: Unlisted,
+    unlisted: UnlistedPolicy,
     /// Since when the daemon has not named it.
     orphaned_ms: Option<u64>,
 }
 
 /// The treatment of requests and streams to an instance that its pool no longer lists. It is that of the packet path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Unlisted {
+enum UnlistedPolicy {
     /// They are reset, unless the daemon says that the instance has not ended.
     #[default]
     Reset,
@@ -64,14 +64,15 @@ impl KnownPool {
         &mut self,
         specs: &[PoolInstance],
         shares: Option<&PoolShares>,
-        instances: &mut BTreeMap<InstanceKey, Arc<Instance>>,
+        instances: &mut BTreeMap<InstanceKey, Arc<UpstreamInstance>>,
     ) {
         let mut members = Vec::new();
         for spec in specs {
-            let instance = instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(Instance::new(spec)));
+            let instance =
+                instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(UpstreamInstance::new(spec)));
             if spec.weight > 0 {
                 let weight = shares.map_or(spec.weight, |shares| shares.get(&spec.address).copied().unwrap_or(0));
-                members.push(Member { instance: Arc::clone(instance), weight });
+                members.push(PoolMember { instance: Arc::clone(instance), weight });
             }
         }
 
@@ -87,9 +88,9 @@ impl InstanceKey {
     }
 }
 
-impl Compiler {
+impl TablesCompiler {
     /// The pools are filled before the tables are returned, so a new site never lacks its instances.
-    pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &Tables, now_ms: u64) -> Tables {
+    pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &ActiveTables, now_ms: u64) -> ActiveTables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
         let settings = ProxyDefinition::parse(placeholder::original(Subject::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not active here";
@@ -103,18 +104,18 @@ impl Compiler {
         self.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
         let instances = snapshot.pools.values().flatten().map(|instance| instance.address);
-        let listed = snapshot.listed.map(|clients| Listed::new(clients, instances)).unwrap_or_default();
+        let listed = snapshot.listed.map(|clients| VisitorTable::new(clients, instances)).unwrap_or_default();
 
         let ProxyTables {
             host, domain, peers, certified_elsewhere, collector_hosts, revoked, streams, is_tapped, ..
         } = snapshot;
-        Tables {
+        ActiveTables {
             name,
             settings: settings.unwrap_or_else(|_| before.settings.clone()),
             host,
             domain,
             sites,
-            devices: Devices::new(snapshot.devices, &before.devices, now_ms),
+            devices: DeviceTable::new(snapshot.devices, &before.devices, now_ms),
             listed,
             peers,
             certified_elsewhere,
@@ -123,7 +124,7 @@ impl Compiler {
             revoked,
             streams,
             is_tapped,
-            ..Tables::default()
+            ..ActiveTables::default()
         }
     }
 
@@ -131,7 +132,7 @@ impl Compiler {
         &mut self,
         texts: &[SiteText],
         domain: &str,
-        before: &Tables,
+        before: &ActiveTables,
     ) -> Arc<HostNameMap<Arc<CompiledSite>>> {
         let mut sites = HostNameMap::default();
         let mut seen = HashSet::new();
@@ -168,17 +169,17 @@ impl Compiler {
     }
 
     /// Finds or makes a pool whose instances come from Kubernetes.
-    pub(super) fn pool(&mut self, key: String) -> Arc<Pool> {
-        self.pool_for_rule(key, Unlisted::Keep)
+    pub(super) fn pool(&mut self, key: String) -> Arc<InstancePool> {
+        self.pool_for_rule(key, UnlistedPolicy::Keep)
     }
 
     /// Finds or makes a pool of one of the overlay's own services, or of a URL.
-    pub(super) fn service_pool(&mut self, key: String) -> Arc<Pool> {
-        let unlisted = if is_url(&key) { Unlisted::Keep } else { Unlisted::Reset };
+    pub(super) fn service_pool(&mut self, key: String) -> Arc<InstancePool> {
+        let unlisted = if is_url(&key) { UnlistedPolicy::Keep } else { UnlistedPolicy::Reset };
         self.pool_for_rule(key, unlisted)
     }
 
-    fn pool_for_rule(&mut self, key: String, unlisted: Unlisted) -> Arc<Pool> {
+    fn pool_for_rule(&mut self, key: String, unlisted: UnlistedPolicy) -> Arc<InstancePool> {
         let known = self.pools.entry(key).or_default();
         known.unlisted = unlisted;
         Arc::clone(&known.pool)
@@ -188,7 +189,8 @@ impl Compiler {
     pub(super) fn number(&mut self, pools: &BTreeMap<String, Vec<PoolInstance>>, numbers: &BTreeMap<SocketAddr, u16>) {
         let used = pools.iter().filter(|(key, _)| self.pools.contains_key(*key));
         for spec in used.flat_map(|(_, specs)| specs) {
-            let instance = self.instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(Instance::new(spec)));
+            let instance =
+                self.instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(UpstreamInstance::new(spec)));
             instance.number.store(numbers.get(&spec.address).copied().unwrap_or(0), Relaxed);
         }
     }
@@ -220,7 +222,7 @@ impl Compiler {
                 continue;
             }
 
-            if known.unlisted == Unlisted::Reset {
+            if known.unlisted == UnlistedPolicy::Reset {
                 departed.extend(known.specs.iter().map(InstanceKey::of));
             }
             known.fill(specs, shares, &mut self.instances);

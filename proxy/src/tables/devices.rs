@@ -14,30 +14,32 @@ use crate::clock::now_ms;
 const REMOVED_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Devices(BTreeMap<IpAddr, Access>);
+pub(crate) struct DeviceTable(BTreeMap<IpAddr, DevicePermission>);
 
 #[derive(Debug)]
-enum Access {
+enum DevicePermission {
     Instances(Arc<BTreeSet<SocketAddr>>),
     Removed { until_ms: u64 },
 }
 
-impl Devices {
+impl DeviceTable {
     pub(super) fn new(groups: Vec<DeviceGroup>, before: &Self, now_ms: u64) -> Self {
         let mut devices = BTreeMap::new();
         for (address, access) in &before.0 {
             let until_ms = match access {
-                Access::Instances(_) => now_ms + REMOVED_MS,
-                Access::Removed { until_ms } => *until_ms,
+                DevicePermission::Instances(_) => now_ms + REMOVED_MS,
+                DevicePermission::Removed { until_ms } => *until_ms,
             };
             if now_ms < until_ms {
-                devices.insert(*address, Access::Removed { until_ms });
+                devices.insert(*address, DevicePermission::Removed { until_ms });
             }
         }
 
         for group in groups {
             let instances = Arc::new(group.instances);
-            devices.extend(group.addresses.iter().map(|address| (*address, Access::Instances(Arc::clone(&instances)))));
+            devices.extend(
+                group.addresses.iter().map(|address| (*address, DevicePermission::Instances(Arc::clone(&instances)))),
+            );
         }
         Self(devices)
     }
@@ -50,14 +52,14 @@ impl Devices {
     pub(crate) fn check(&self, peer: IpAddr, plan: &RulePlan) -> Result<(), Reason> {
         match self.access(peer) {
             None => Ok(()),
-            Some(Access::Removed { .. }) => Err(Reason::SourceDenied),
-            Some(Access::Instances(allowed)) => plan.check_instances(|instance| allowed.contains(instance)),
+            Some(DevicePermission::Removed { .. }) => Err(Reason::SourceDenied),
+            Some(DevicePermission::Instances(allowed)) => plan.check_instances(|instance| allowed.contains(instance)),
         }
     }
 
-    fn access(&self, peer: IpAddr) -> Option<&Access> {
+    fn access(&self, peer: IpAddr) -> Option<&DevicePermission> {
         match self.0.get(&peer)? {
-            Access::Removed { until_ms } if *until_ms <= now_ms() => None,
+            DevicePermission::Removed { until_ms } if *until_ms <= now_ms() => None,
             access => Some(access),
         }
     }

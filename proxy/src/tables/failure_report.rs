@@ -10,11 +10,11 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, UpstreamFailure};
 use overlay_routes::{Reason, Rule};
 
-use super::Tables;
-use super::mesh::Mesh;
-use super::site::{Backend, CompiledSite};
-use crate::status::{Board, problem};
-use crate::upstream::{Instance, Pool, printable};
+use super::ActiveTables;
+use super::mesh::CompiledMesh;
+use super::site::{CompiledBackend, CompiledSite};
+use crate::status::{SharedStatus, problem};
+use crate::upstream::{InstancePool, UpstreamInstance, printable};
 
 /// The failures of one proxy, in a stable order.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct FailureReport {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum ReportRole {
     Sites,
     Gateway,
     Mesh,
@@ -32,8 +32,8 @@ enum Role {
 
 /// The instances of one pool that fail under one transport.
 #[derive(Debug, Clone)]
-struct Failing {
-    first: Arc<Instance>,
+struct FailingInstances {
+    first: Arc<UpstreamInstance>,
     reason: Reason,
     cause: String,
     more: usize,
@@ -42,7 +42,7 @@ struct Failing {
 
 /// The subject of one failure in the report.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Subject<'a> {
+struct FailureSubject<'a> {
     site: &'a str,
     service: &'a str,
     address: SocketAddr,
@@ -50,42 +50,42 @@ struct Subject<'a> {
 }
 
 #[derive(Debug)]
-struct Finding {
-    failing: Failing,
+struct FailureFinding {
+    failing: FailingInstances,
     rules: Vec<usize>,
     /// The next step, if the usual one does not fit.
     advice: Option<String>,
 }
 
-struct Collector<'a> {
-    role: Role,
+struct FailureCollector<'a> {
+    role: ReportRole,
     now_ms: u64,
     /// By pool and transport. Thousands of rules may share them.
-    checked: HashMap<(*const Pool, u64), Option<Failing>>,
-    findings: BTreeMap<Subject<'a>, Finding>,
+    checked: HashMap<(*const InstancePool, u64), Option<FailingInstances>>,
+    findings: BTreeMap<FailureSubject<'a>, FailureFinding>,
 }
 
 impl FailureReport {
-    pub(crate) fn of_sites(tables: &Tables, now_ms: u64) -> Self {
-        Self::collect(Role::Sites, tables.sites.values(), now_ms)
+    pub(crate) fn of_sites(tables: &ActiveTables, now_ms: u64) -> Self {
+        Self::collect(ReportRole::Sites, tables.sites.values(), now_ms)
     }
 
-    pub(crate) fn of_gateway(tables: &Tables, now_ms: u64) -> Self {
+    pub(crate) fn of_gateway(tables: &ActiveTables, now_ms: u64) -> Self {
         let listeners = tables.listeners.0.values().flat_map(|listeners| listeners.values());
-        Self::collect(Role::Gateway, listeners.flat_map(|listener| listener.sites.values()), now_ms)
+        Self::collect(ReportRole::Gateway, listeners.flat_map(|listener| listener.sites.values()), now_ms)
     }
 
     /// `local_pools` are those of the server's side, each with its name.
-    pub(crate) fn of_mesh(tables: &Tables, local_pools: &[(String, Arc<Pool>)], now_ms: u64) -> Self {
+    pub(crate) fn of_mesh(tables: &ActiveTables, local_pools: &[(String, Arc<InstancePool>)], now_ms: u64) -> Self {
         let sites = tables.mesh.frontends.values().flat_map(|frontend| frontend.sites());
-        let mut report = Self::collect(Role::Mesh, sites, now_ms);
+        let mut report = Self::collect(ReportRole::Mesh, sites, now_ms);
 
-        let transport_id = Mesh::server_side().plans[0].backends[0].transport.settings_id();
+        let transport_id = CompiledMesh::server_side().plans[0].backends[0].transport.settings_id();
         for (name, pool) in local_pools {
             if report.failures.len() < UpstreamFailure::MAX_REPORTED
-                && let Some(failing) = find_failing(pool, transport_id, Role::Mesh, now_ms)
+                && let Some(failing) = find_failing(pool, transport_id, ReportRole::Mesh, now_ms)
             {
-                report.add(Role::Mesh, name, name, Finding { failing, rules: Vec::new(), advice: None });
+                report.add(ReportRole::Mesh, name, name, FailureFinding { failing, rules: Vec::new(), advice: None });
             }
         }
         report
@@ -93,7 +93,7 @@ impl FailureReport {
 
     /// Adds the rules whose tokens cannot be verified, because their keys are missing. `causes` is by URL.
     /// The problem itself is reported with the issuers.
-    pub(crate) fn with_missing_keys(mut self, tables: &Tables, causes: BTreeMap<String, String>) -> Self {
+    pub(crate) fn with_missing_keys(mut self, tables: &ActiveTables, causes: BTreeMap<String, String>) -> Self {
         for (url, cause) in causes {
             let needs_keys = |rule: &Rule| {
                 rule.jwt.as_ref().and_then(|jwt| jwt.keys_url.as_ref()).is_some_and(|own| own.0 == url.as_str())
@@ -122,13 +122,13 @@ impl FailureReport {
     }
 
     /// Leaves it for the next report to the daemon.
-    pub(crate) fn publish(self, status: &Board) {
+    pub(crate) fn publish(self, status: &SharedStatus) {
         status.change_state(|state| state.failures = self.failures);
         status.set_problems("upstreams", self.problems);
     }
 
-    fn collect<'a>(role: Role, sites: impl Iterator<Item = &'a Arc<CompiledSite>>, now_ms: u64) -> Self {
-        let mut collector = Collector { role, now_ms, checked: HashMap::new(), findings: BTreeMap::new() };
+    fn collect<'a>(role: ReportRole, sites: impl Iterator<Item = &'a Arc<CompiledSite>>, now_ms: u64) -> Self {
+        let mut collector = FailureCollector { role, now_ms, checked: HashMap::new(), findings: BTreeMap::new() };
         for site in sites {
             collector.check_site(site);
         }
@@ -140,8 +140,8 @@ impl FailureReport {
         report
     }
 
-    fn add(&mut self, role: Role, site: &str, service: &str, finding: Finding) {
-        let Finding { failing, mut rules, advice } = finding;
+    fn add(&mut self, role: ReportRole, site: &str, service: &str, finding: FailureFinding) {
+        let FailureFinding { failing, mut rules, advice } = finding;
         rules.sort_unstable();
         rules.dedup();
         rules.truncate(UpstreamFailure::MAX_RULES);
@@ -159,14 +159,14 @@ impl FailureReport {
             is_bypassed: failing.is_bypassed,
         };
 
-        let code = if role == Role::Mesh { ProblemCode::MeshUnserved } else { ProblemCode::SiteUnserved };
+        let code = if role == ReportRole::Mesh { ProblemCode::MeshUnserved } else { ProblemCode::SiteUnserved };
         let what = format!("requests for {site} fail at an instance of {service}");
         self.problems.push(problem(code, what, &failure, next));
         self.failures.push(failure);
     }
 }
 
-impl<'a> Collector<'a> {
+impl<'a> FailureCollector<'a> {
     fn check_site(&mut self, site: &'a CompiledSite) {
         for (rule, plan) in site.plans.iter().enumerate() {
             // Mirrors are left out, because no client waits for them.
@@ -179,7 +179,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    fn check_backend(&mut self, site: &'a CompiledSite, rule: usize, backend: &'a Backend, transport_id: u64) {
+    fn check_backend(&mut self, site: &'a CompiledSite, rule: usize, backend: &'a CompiledBackend, transport_id: u64) {
         let checked = self.checked.entry((Arc::as_ptr(&backend.pool), transport_id));
         let Some(failing) =
             checked.or_insert_with(|| find_failing(&backend.pool, transport_id, self.role, self.now_ms))
@@ -193,8 +193,8 @@ impl<'a> Collector<'a> {
         }
 
         let subject =
-            Subject { site: &site.name, service: &backend.name, address: failing.first.address, transport_id };
-        let finding = self.findings.entry(subject).or_insert_with(|| Finding {
+            FailureSubject { site: &site.name, service: &backend.name, address: failing.first.address, transport_id };
+        let finding = self.findings.entry(subject).or_insert_with(|| FailureFinding {
             failing: failing.clone(),
             rules: Vec::new(),
             advice: url_advice(site, rule, backend, failing),
@@ -203,14 +203,14 @@ impl<'a> Collector<'a> {
     }
 }
 
-fn find_failing(pool: &Pool, transport_id: u64, role: Role, now_ms: u64) -> Option<Failing> {
+fn find_failing(pool: &InstancePool, transport_id: u64, role: ReportRole, now_ms: u64) -> Option<FailingInstances> {
     let members = pool.members.load();
 
     let mut failing = Vec::new();
     for member in members.iter() {
         let mut streaks = member.instance.failures.lasting(now_ms);
         streaks.retain(|streak| streak.transport_id == transport_id);
-        if role == Role::Mesh {
+        if role == ReportRole::Mesh {
             // Each client connects under its own address, so the policy may be refusing that one.
             streaks.retain(|streak| !streak.is_unreachable());
         }
@@ -219,7 +219,7 @@ fn find_failing(pool: &Pool, transport_id: u64, role: Role, now_ms: u64) -> Opti
 
     let count = failing.len();
     let (first, streak) = failing.into_iter().min_by_key(|(_, streak)| streak.is_unreachable())?;
-    Some(Failing {
+    Some(FailingInstances {
         first: Arc::clone(first),
         more: count - 1,
         is_bypassed: streak.is_unreachable() && count < members.len(),
@@ -228,7 +228,12 @@ fn find_failing(pool: &Pool, transport_id: u64, role: Role, now_ms: u64) -> Opti
     })
 }
 
-fn url_advice(site: &CompiledSite, rule: usize, backend: &Backend, failing: &Failing) -> Option<String> {
+fn url_advice(
+    site: &CompiledSite,
+    rule: usize,
+    backend: &CompiledBackend,
+    failing: &FailingInstances,
+) -> Option<String> {
     if !backend.transport.is_to_url {
         return None;
     }
@@ -268,22 +273,26 @@ fn url_advice(site: &CompiledSite, rule: usize, backend: &Backend, failing: &Fai
     })
 }
 
-fn next_step(role: Role, failing: &Failing) -> String {
+fn next_step(role: ReportRole, failing: &FailingInstances) -> String {
     let address = failing.first.address;
 
     let advice = match (failing.reason, role) {
         (Reason::ConnectFailed | Reason::ConnectTimeout, _) => {
-            let proxy = if role == Role::Gateway { "NAMESPACE/PROXY-POD" } else { PROXY_NAME };
+            let proxy = if role == ReportRole::Gateway { "NAMESPACE/PROXY-POD" } else { PROXY_NAME };
             let trace = format!("overlayctl trace {proxy} {} --port {}", address.ip(), address.port());
             return format!("check that the instance listens there; `{trace}` says whether a rule refuses it");
         }
         (Reason::AuthUnavailable, _) => "read the log of the login's service; the site stays closed until that works",
         (Reason::Timeout, _) => "read the instance's log, or raise the rule's timeout",
-        (Reason::BackendTls, Role::Gateway) => "compare its certificate with the BackendTLSPolicy or the annotations",
+        (Reason::BackendTls, ReportRole::Gateway) => {
+            "compare its certificate with the BackendTLSPolicy or the annotations"
+        }
         (Reason::BackendTls, _) => "compare the instance's certificate with the rule's `tls.name` and `tls.ca`",
-        (_, Role::Gateway) => "read the pod's log, and check that it speaks the `appProtocol` of its Service",
-        (_, Role::Mesh) => "read the instance's log, and check that this port speaks the clients' version of HTTP",
-        (_, Role::Sites) => "read the instance's log, and check that the rule's `protocol` and `tls` fit it",
+        (_, ReportRole::Gateway) => "read the pod's log, and check that it speaks the `appProtocol` of its Service",
+        (_, ReportRole::Mesh) => {
+            "read the instance's log, and check that this port speaks the clients' version of HTTP"
+        }
+        (_, ReportRole::Sites) => "read the instance's log, and check that the rule's `protocol` and `tls` fit it",
     };
     advice.to_owned()
 }

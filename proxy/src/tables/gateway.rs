@@ -12,35 +12,35 @@ use overlay_routes::gateway::{ListenerMode, PlannedListener, TlsCredential, auth
 use overlay_routes::names::HostNameMap;
 use overlay_routes::site::TlsVersion;
 
-use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
-use super::{ClientAuth, CompiledSite, Compiler, Tables};
+use super::listeners::{GatewayListener, ListenerKeys, ListenerTable, PortKey};
+use super::{ActiveTables, ClientAuth, CompiledSite, TablesCompiler};
 use crate::status::problem;
-use crate::tls::certificate::Certificate;
-use crate::upstream::Transports;
+use crate::tls::certificate::TlsCertificate;
+use crate::upstream::TransportCache;
 use crate::{digest, tls};
 
 const UPGRADE: &str = "if the controller is newer than this proxy, wait for the rollout of the proxies";
 
 #[derive(Debug, Default)]
 pub(crate) struct GatewayCompiler {
-    pools: Compiler,
+    pools: TablesCompiler,
     instances: BTreeMap<String, Vec<PoolInstance>>,
     /// Without their certificates.
-    listeners: Vec<(PlannedListener, Arc<Keys>)>,
+    listeners: Vec<(PlannedListener, Arc<ListenerKeys>)>,
     /// By the hash of their PEM.
-    certificates: HashMap<u64, Arc<Certificate>>,
+    certificates: HashMap<u64, Arc<TlsCertificate>>,
     /// By listener and name.
     sites: BTreeMap<String, BTreeMap<String, Arc<CompiledSite>>>,
     /// The sites of an earlier connection, until the first update of this one.
     earlier: Vec<Arc<CompiledSite>>,
-    transports: Transports,
+    transports: TransportCache,
     /// The cause of each refusal.
-    refused: BTreeMap<Subject, String>,
+    refused: BTreeMap<UpdatePart, String>,
 }
 
 /// A part of an update that can be refused by itself.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum UpdatePart {
     Settings,
     Listener { name: String },
     Certificate { listener: String, origin: String },
@@ -48,7 +48,7 @@ enum Subject {
     Routes { host: String, listener: String },
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for UpdatePart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Settings => write!(f, "its settings"),
@@ -69,12 +69,13 @@ impl GatewayCompiler {
     }
 
     /// The pools are filled before the tables are returned, so a new route never lacks its instances.
-    pub(crate) fn compile(&mut self, update: GatewayUpdate, before: &Tables, now_ms: u64) -> Tables {
+    pub(crate) fn compile(&mut self, update: GatewayUpdate, before: &ActiveTables, now_ms: u64) -> ActiveTables {
         let GatewayUpdate { settings, listeners, sites, pools, is_tapped, is_counted, .. } = update;
         let has_new_routes = listeners.is_some() || !sites.is_empty();
 
-        let settings = settings
-            .and_then(|text| self.note(Subject::Settings, ProxyDefinition::parse(&text).map_err(anyhow::Error::from)));
+        let settings = settings.and_then(|text| {
+            self.note(UpdatePart::Settings, ProxyDefinition::parse(&text).map_err(anyhow::Error::from))
+        });
         if let Some(text) = &listeners {
             self.compile_listeners(text);
         }
@@ -93,11 +94,11 @@ impl GatewayCompiler {
         let listeners = if has_new_routes { Arc::new(self.assemble()) } else { Arc::clone(&before.listeners) };
         let settings = settings.unwrap_or_else(|| before.settings.clone());
         let host = std::env::var("HOSTNAME").unwrap_or_default();
-        Tables { settings, host, listeners, is_tapped, is_counted, ..Tables::default() }
+        ActiveTables { settings, host, listeners, is_tapped, is_counted, ..ActiveTables::default() }
     }
 
     /// Records whether a part was refused, and returns it if it was not.
-    fn note<T>(&mut self, subject: Subject, result: Result<T>) -> Option<T> {
+    fn note<T>(&mut self, subject: UpdatePart, result: Result<T>) -> Option<T> {
         match &result {
             Ok(_) => self.refused.remove(&subject),
             Err(why) => self.refused.insert(subject, format!("{why:#}")),
@@ -106,27 +107,28 @@ impl GatewayCompiler {
     }
 
     fn compile_listeners(&mut self, text: &str) {
-        self.refused.retain(|subject, _| matches!(subject, Subject::Settings | Subject::Routes { .. }));
+        self.refused.retain(|subject, _| matches!(subject, UpdatePart::Settings | UpdatePart::Routes { .. }));
         let read = serde_json::from_str::<Vec<PlannedListener>>(text).ok().context("they cannot be read");
-        let Some(listeners) = self.note(Subject::AllListeners, read) else { return };
+        let Some(listeners) = self.note(UpdatePart::AllListeners, read) else { return };
 
         let known = std::mem::take(&mut self.certificates);
         self.listeners.clear();
         for mut listener in listeners {
             let keys = self.keys(&listener, &known);
             listener.certificates = Vec::new();
-            if let Some(keys) = self.note(Subject::Listener { name: listener.name.clone() }, keys) {
+            if let Some(keys) = self.note(UpdatePart::Listener { name: listener.name.clone() }, keys) {
                 self.listeners.push((listener, Arc::new(keys)));
             }
         }
     }
 
-    fn keys(&mut self, listener: &PlannedListener, known: &HashMap<u64, Arc<Certificate>>) -> Result<Keys> {
-        let mut keys = Keys::default();
+    fn keys(&mut self, listener: &PlannedListener, known: &HashMap<u64, Arc<TlsCertificate>>) -> Result<ListenerKeys> {
+        let mut keys = ListenerKeys::default();
         for TlsCredential { origin, chain, key, hosts } in &listener.certificates {
             let id = digest::short(&[chain, key]);
-            let certificate = known.get(&id).cloned().map_or_else(|| Certificate::of_pem(chain, key).map(Arc::new), Ok);
-            let subject = Subject::Certificate { listener: listener.name.clone(), origin: origin.clone() };
+            let certificate =
+                known.get(&id).cloned().map_or_else(|| TlsCertificate::of_pem(chain, key).map(Arc::new), Ok);
+            let subject = UpdatePart::Certificate { listener: listener.name.clone(), origin: origin.clone() };
             let Some(certificate) = self.note(subject, certificate) else { continue };
 
             for name in hosts.as_ref().unwrap_or(&certificate.names) {
@@ -153,7 +155,7 @@ impl GatewayCompiler {
             std::mem::take(&mut self.earlier).into_iter().map(|compiled| (compiled.id, compiled)).collect();
 
         for (listener, name, text) in changes {
-            let subject = Subject::Routes { host: name.clone(), listener: listener.clone() };
+            let subject = UpdatePart::Routes { host: name.clone(), listener: listener.clone() };
             let Some(text) = text else {
                 self.refused.remove(&subject);
                 self.sites.entry(listener).or_default().remove(&name);
@@ -175,8 +177,8 @@ impl GatewayCompiler {
         self.sites.retain(|_, sites| !sites.is_empty());
     }
 
-    fn assemble(&self) -> Listeners {
-        let mut all = Listeners::default();
+    fn assemble(&self) -> ListenerTable {
+        let mut all = ListenerTable::default();
         for (PlannedListener { name, port, hostname, mode, .. }, keys) in &self.listeners {
             let mut sites = HostNameMap::default();
             for (host, compiled) in self.sites.get(name).into_iter().flatten() {

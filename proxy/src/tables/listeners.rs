@@ -7,7 +7,7 @@ use overlay_routes::gateway::ListenerMode as ListenerProtocol;
 use overlay_routes::names::{HostNameMap, certificate_names};
 
 use super::site::{ClientAuth, CompiledSite};
-use crate::tls::certificate::Certificate;
+use crate::tls::certificate::TlsCertificate;
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,25 +25,25 @@ impl PortKey {
 
 /// The listeners of each port, by their host names.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, HostNameMap<GatewayListener>>);
+pub(crate) struct ListenerTable(pub(super) BTreeMap<PortKey, HostNameMap<GatewayListener>>);
 
 #[derive(Debug)]
 pub(crate) struct GatewayListener {
-    pub(crate) keys: Arc<Keys>,
+    pub(crate) keys: Arc<ListenerKeys>,
     pub(crate) protocol: ListenerProtocol,
     pub(crate) sites: HostNameMap<Arc<CompiledSite>>,
 }
 
 /// The TLS side of a listener.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct ListenerKeys {
     /// By each server name for which they are shown.
-    pub(super) named: BTreeMap<String, Arc<Certificate>>,
-    pub(super) default: Option<Arc<Certificate>>,
+    pub(super) named: BTreeMap<String, Arc<TlsCertificate>>,
+    pub(super) default: Option<Arc<TlsCertificate>>,
     pub(crate) client_auth: Option<ClientAuth>,
 }
 
-impl Listeners {
+impl ListenerTable {
     pub(crate) fn ports(&self) -> impl Iterator<Item = PortKey> {
         self.0.keys().copied()
     }
@@ -68,8 +68,8 @@ impl Listeners {
     }
 }
 
-impl Keys {
-    pub(crate) fn pick(&self, server_name: &str) -> Option<Arc<Certificate>> {
+impl ListenerKeys {
+    pub(crate) fn pick(&self, server_name: &str) -> Option<Arc<TlsCertificate>> {
         certificate_names(server_name).find_map(|name| self.named.get(&name)).or(self.default.as_ref()).cloned()
     }
 

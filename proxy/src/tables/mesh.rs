@@ -9,22 +9,22 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{MeshRules, MeshService, MeshTables, Problem, SiteText};
 use overlay_routes::mesh::{self, ServiceRules};
 
-use super::Tables;
-use super::compiler::Compiler;
+use super::ActiveTables;
+use super::compiler::TablesCompiler;
 use super::site::CompiledSite;
 use crate::status::problem;
-use crate::upstream::Transports;
+use crate::upstream::TransportCache;
 
 const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-mesh`";
 
 /// The services of the mesh.
 #[derive(Debug, Default)]
-pub(crate) struct Mesh {
+pub(crate) struct CompiledMesh {
     /// Their ports, by virtual address.
     pub(crate) frontends: HashMap<SocketAddr, Arc<CompiledFrontend>>,
 }
 
-impl Mesh {
+impl CompiledMesh {
     /// The site of the server's side. It has one rule, and each ticket brings its own instance.
     pub(crate) fn server_side() -> &'static Arc<CompiledSite> {
         static SITE: LazyLock<Arc<CompiledSite>> =
@@ -57,8 +57,8 @@ impl CompiledFrontend {
 
 #[derive(Debug, Default)]
 pub(crate) struct MeshCompiler {
-    pools: Compiler,
-    transports: Transports,
+    pools: TablesCompiler,
+    transports: TransportCache,
     frontends: BTreeMap<(String, u16), Arc<CompiledFrontend>>,
     /// The causes of refusals, by their subject.
     refused: BTreeMap<String, String>,
@@ -66,7 +66,7 @@ pub(crate) struct MeshCompiler {
 
 impl MeshCompiler {
     /// The pools are filled before the tables are returned, so a new service never lacks its instances.
-    pub(crate) fn compile(&mut self, snapshot: MeshTables, now_ms: u64) -> Result<Tables> {
+    pub(crate) fn compile(&mut self, snapshot: MeshTables, now_ms: u64) -> Result<ActiveTables> {
         self.refused.clear();
         let settings = mesh::settings(snapshot.settings.as_deref().unwrap_or("{}")).or_else(|why| {
             self.refused.insert("the settings of the mesh".to_owned(), why.to_string());
@@ -87,13 +87,13 @@ impl MeshCompiler {
         self.pools.number(&snapshot.pools, &snapshot.numbers);
         self.pools.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
-        Ok(Tables {
+        Ok(ActiveTables {
             name: mesh::NAME.to_owned(),
             settings,
             host: snapshot.host,
             is_tapped: snapshot.is_tapped,
-            mesh: Mesh { frontends },
-            ..Tables::default()
+            mesh: CompiledMesh { frontends },
+            ..ActiveTables::default()
         })
     }
 

@@ -21,20 +21,20 @@ use overlay_routes::names::HostNameMap;
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason};
 
-use crate::observe::{Collector, Interest};
-use crate::upstream::Trust;
+use crate::observe::{OtlpCollector, SinkInterest};
+use crate::upstream::FetchTrust;
 
-pub(crate) use compiler::Compiler;
-pub(crate) use devices::Devices;
+pub(crate) use compiler::TablesCompiler;
+pub(crate) use devices::DeviceTable;
 pub(crate) use failure_report::FailureReport;
 pub(crate) use gateway::GatewayCompiler;
-pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
-pub(crate) use mesh::{Mesh, MeshCompiler};
-pub(crate) use site::{Backend, ClientAuth, CompiledSite, RulePlan};
-pub(crate) use visitors::{Listed, Network, Origin, SiteClient};
+pub(crate) use listeners::{GatewayListener, ListenerTable, PortKey};
+pub(crate) use mesh::{CompiledMesh, MeshCompiler};
+pub(crate) use site::{ClientAuth, CompiledBackend, CompiledSite, RulePlan};
+pub(crate) use visitors::{ClientNetwork, ClientOrigin, SiteClient, VisitorTable};
 
 #[derive(Debug, Default)]
-pub(crate) struct Tables {
+pub(crate) struct ActiveTables {
     /// The proxy's name.
     pub(crate) name: String,
     pub(crate) settings: ProxyDefinition,
@@ -42,8 +42,8 @@ pub(crate) struct Tables {
     pub(crate) host: String,
     pub(crate) domain: String,
     pub(crate) sites: Arc<HostNameMap<Arc<CompiledSite>>>,
-    pub(crate) devices: Devices,
-    pub(crate) listed: Listed,
+    pub(crate) devices: DeviceTable,
+    pub(crate) listed: VisitorTable,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.
@@ -56,22 +56,22 @@ pub(crate) struct Tables {
     pub(crate) streams: Option<SocketAddr>,
     pub(crate) is_tapped: bool,
     /// A Gateway's listeners, each with its own sites. Empty in the other modes.
-    pub(crate) listeners: Arc<Listeners>,
+    pub(crate) listeners: Arc<ListenerTable>,
     /// Whether requests are counted by instance, for `top`.
     pub(crate) is_counted: bool,
     /// The services of the mesh. Empty in the other modes.
-    pub(crate) mesh: Mesh,
+    pub(crate) mesh: CompiledMesh,
 }
 
-impl Tables {
+impl ActiveTables {
     /// The places that want the details of every request.
-    pub(crate) fn interest(&self) -> Interest {
-        Interest { is_logged: self.settings.access_log, is_tapped: self.is_tapped, ..Interest::default() }
+    pub(crate) fn interest(&self) -> SinkInterest {
+        SinkInterest { is_logged: self.settings.access_log, is_tapped: self.is_tapped, ..SinkInterest::default() }
     }
 
-    pub(crate) fn collector(&self) -> Option<Collector> {
-        let trust = Trust::new(None, self.collector_hosts.as_deref());
-        Some(Collector { url: self.settings.otlp.clone()?.0, host: self.host.clone(), trust })
+    pub(crate) fn collector(&self) -> Option<OtlpCollector> {
+        let trust = FetchTrust::new(None, self.collector_hosts.as_deref());
+        Some(OtlpCollector { url: self.settings.otlp.clone()?.0, host: self.host.clone(), trust })
     }
 
     /// Whether the daemon can say which servers are on trusted hosts. That of 0.3.0 cannot, and the mesh and Gateways name no hosts.

@@ -15,9 +15,9 @@ use overlay_routes::rewrite::HeaderChanges;
 use overlay_routes::values::RuleTarget;
 use overlay_routes::{Reason, Rule, Site};
 
-use crate::observe::{Observers, Series};
-use crate::tls::{HostClients, Peer, ServerSettings};
-use crate::upstream::{Pool, Transport, Transports};
+use crate::observe::{MetricSeries, RequestObservers};
+use crate::tls::{HostClients, ServerSettings, TlsPeer};
+use crate::upstream::{InstancePool, TransportCache, UpstreamTransport};
 use crate::{digest, tls};
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(crate) struct CompiledSite {
     pub(crate) client_auth: Option<Box<ClientAuth>>,
     /// An Ingress's requirement for client certificates.
     pub(crate) clients: Option<Box<HostClients>>,
-    series: OnceLock<Arc<Series>>,
+    series: OnceLock<Arc<MetricSeries>>,
 }
 
 /// A requirement for client certificates.
@@ -60,9 +60,9 @@ impl ClientAuth {
 #[derive(Debug)]
 pub(crate) struct RulePlan {
     /// One for each of the rule's `to`.
-    pub(crate) backends: Box<[Backend]>,
-    pub(crate) mirrors: Box<[Mirror]>,
-    pub(crate) forward_auth: Option<Box<Backend>>,
+    pub(crate) backends: Box<[CompiledBackend]>,
+    pub(crate) mirrors: Box<[CompiledMirror]>,
+    pub(crate) forward_auth: Option<Box<CompiledBackend>>,
     pub(crate) login: Option<Box<IngressLogin>>,
     /// The response to all its requests.
     pub(crate) refusal: Option<Reason>,
@@ -75,18 +75,18 @@ pub(crate) struct RulePlan {
 }
 
 #[derive(Debug)]
-pub(crate) struct Mirror {
-    pub(crate) backend: Backend,
+pub(crate) struct CompiledMirror {
+    pub(crate) backend: CompiledBackend,
     /// The share of requests that it gets a copy of.
     pub(crate) percent: f64,
 }
 
 /// A service, and how one rule calls it.
 #[derive(Debug)]
-pub(crate) struct Backend {
+pub(crate) struct CompiledBackend {
     pub(crate) name: Box<str>,
-    pub(crate) pool: Arc<Pool>,
-    pub(crate) transport: Transport,
+    pub(crate) pool: Arc<InstancePool>,
+    pub(crate) transport: UpstreamTransport,
     /// Whether a route's reference to it is valid.
     pub(crate) is_valid: bool,
     /// The `Host` of its URL, or of subrequests to an authentication service.
@@ -95,7 +95,7 @@ pub(crate) struct Backend {
     pub(crate) request_headers: Option<Box<HeaderChanges>>,
     /// Its own changes, which apply before the rule's.
     pub(crate) response_headers: Option<Box<HeaderChanges>>,
-    series: OnceLock<Arc<Series>>,
+    series: OnceLock<Arc<MetricSeries>>,
 }
 
 impl CompiledSite {
@@ -104,7 +104,11 @@ impl CompiledSite {
     }
 
     /// `pool` finds or makes the pool with a key.
-    pub(super) fn new(text: &SiteText, domain: &str, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
+    pub(super) fn new(
+        text: &SiteText,
+        domain: &str,
+        mut pool: impl FnMut(String) -> Arc<InstancePool>,
+    ) -> Result<Self> {
         let site = Site::parse(&text.name, &text.text)?;
         let plans =
             site.rules.iter().map(|rule| RulePlan::of_site(text, &site, rule, &mut pool)).collect::<Result<_>>()?;
@@ -124,14 +128,16 @@ impl CompiledSite {
     pub(super) fn of_plan(
         name: &str,
         text: &str,
-        transports: &mut Transports,
-        mut pool: impl FnMut(String) -> Arc<Pool>,
+        transports: &mut TransportCache,
+        mut pool: impl FnMut(String) -> Arc<InstancePool>,
     ) -> Result<Self> {
         let (SitePlan { entries, falls_through, clients, .. }, site) = SitePlan::parse(text)?;
 
         let mut plans = Vec::with_capacity(entries.len());
         for (entry, rule) in entries.iter().zip(&site.rules) {
-            plans.push(RulePlan::of_entry(name, entry, rule, |spec| Backend::of_spec(spec, transports, &mut pool))?);
+            plans.push(RulePlan::of_entry(name, entry, rule, |spec| {
+                CompiledBackend::of_spec(spec, transports, &mut pool)
+            })?);
         }
 
         let mut compiled = Self { falls_through, ..Self::of(name, digest::short(&[name, text]), site, plans.into()) };
@@ -188,7 +194,7 @@ impl CompiledSite {
     }
 
     /// The counters of the requests that reach no service.
-    pub(crate) fn series(&self, observers: &Observers) -> &Arc<Series> {
+    pub(crate) fn series(&self, observers: &RequestObservers) -> &Arc<MetricSeries> {
         self.series.get_or_init(|| observers.metrics.series(&self.name, ""))
     }
 }
@@ -213,26 +219,36 @@ impl RulePlan {
         self.login.as_ref()?.subrequest.as_ref()
     }
 
-    fn of_site(text: &SiteText, site: &Site, rule: &Rule, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
-        let to_services = Transport::of(rule).context("tls")?;
-        let mut backend = |target: &RuleTarget| -> Result<Backend> {
+    fn of_site(
+        text: &SiteText,
+        site: &Site,
+        rule: &Rule,
+        mut pool: impl FnMut(String) -> Arc<InstancePool>,
+    ) -> Result<Self> {
+        let to_services = UpstreamTransport::of(rule).context("tls")?;
+        let mut backend = |target: &RuleTarget| -> Result<CompiledBackend> {
             let transport = match target.url() {
                 None => to_services.clone(),
-                Some(_) if site.settings.passthrough => Transport::plain_to_url(rule),
-                Some(url) => Transport::to_url(rule, &url, Peer::UrlServer).context("tls")?,
+                Some(_) if site.settings.passthrough => UpstreamTransport::plain_to_url(rule),
+                Some(url) => UpstreamTransport::to_url(rule, &url, TlsPeer::UrlServer).context("tls")?,
             };
             let host = target.url().map(|url| url.authority().try_into().map(Box::new)).transpose()?;
-            Ok(Backend { host, ..Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport) })
+            Ok(CompiledBackend {
+                host,
+                ..CompiledBackend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport)
+            })
         };
 
         let backends = rule.to.0.iter().map(|(target, _)| backend(target)).collect::<Result<_>>()?;
         let mirrors = rule
             .mirror
             .iter()
-            .map(|mirror| Ok(Mirror { backend: backend(&mirror.to)?, percent: mirror.percent.unwrap_or(100.0) }))
+            .map(|mirror| {
+                Ok(CompiledMirror { backend: backend(&mirror.to)?, percent: mirror.percent.unwrap_or(100.0) })
+            })
             .collect::<Result<_>>()?;
         let forward_auth = match &rule.forward_auth {
-            Some(auth) => Some(Box::new(Backend::for_auth(&auth.to, pool(pool_key(&auth.to, &text.scope)))?)),
+            Some(auth) => Some(Box::new(CompiledBackend::for_auth(&auth.to, pool(pool_key(&auth.to, &text.scope)))?)),
             None => None,
         };
 
@@ -252,13 +268,13 @@ impl RulePlan {
         site_name: &str,
         entry: &RuleEntry,
         rule: &Rule,
-        mut backend: impl FnMut(&gateway::RouteBackend) -> Result<Backend>,
+        mut backend: impl FnMut(&gateway::RouteBackend) -> Result<CompiledBackend>,
     ) -> Result<Self> {
-        let backends: Box<[Backend]> = entry.backends.iter().map(&mut backend).collect::<Result<_>>()?;
+        let backends: Box<[CompiledBackend]> = entry.backends.iter().map(&mut backend).collect::<Result<_>>()?;
         let mirrors = entry
             .mirrors
             .iter()
-            .map(|(spec, percent)| Ok(Mirror { backend: backend(spec)?, percent: *percent }))
+            .map(|(spec, percent)| Ok(CompiledMirror { backend: backend(spec)?, percent: *percent }))
             .collect::<Result<_>>()?;
         let forward_auth = entry.auth.as_ref().map(&mut backend).transpose()?.map(Box::new);
 
@@ -286,8 +302,8 @@ impl RulePlan {
     }
 }
 
-impl Backend {
-    fn new(name: &str, pool: Arc<Pool>, transport: Transport) -> Self {
+impl CompiledBackend {
+    fn new(name: &str, pool: Arc<InstancePool>, transport: UpstreamTransport) -> Self {
         Self {
             name: name.into(),
             pool,
@@ -301,11 +317,11 @@ impl Backend {
     }
 
     /// An authentication service takes none of the rule's settings. A skipped check of an appliance must not weaken it.
-    fn for_auth(target: &RuleTarget, pool: Arc<Pool>) -> Result<Self> {
-        let mut backend = Self::new(&target.to_string(), pool, Transport::default());
+    fn for_auth(target: &RuleTarget, pool: Arc<InstancePool>) -> Result<Self> {
+        let mut backend = Self::new(&target.to_string(), pool, UpstreamTransport::default());
         if let Some(url) = target.url() {
             backend.transport =
-                Transport::to_url(&Rule::default(), &url, Peer::AuthServer).context("forward_auth.to")?;
+                UpstreamTransport::to_url(&Rule::default(), &url, TlsPeer::AuthServer).context("forward_auth.to")?;
             backend.host = Some(Box::new(url.authority().try_into()?));
         }
         Ok(backend)
@@ -313,8 +329,8 @@ impl Backend {
 
     fn of_spec(
         spec: &gateway::RouteBackend,
-        transports: &mut Transports,
-        pool: impl FnOnce(String) -> Arc<Pool>,
+        transports: &mut TransportCache,
+        pool: impl FnOnce(String) -> Arc<InstancePool>,
     ) -> Result<Self> {
         let key = spec.pool.as_deref().unwrap_or_default();
         let host = spec.host.as_ref().map(|host| host.parse().map(Box::new)).transpose()?;
@@ -324,7 +340,7 @@ impl Backend {
         Ok(Self { is_valid: spec.pool.is_some(), host, request_headers, response_headers, ..plain })
     }
 
-    pub(crate) fn series(&self, site: &CompiledSite, observers: &Observers) -> &Arc<Series> {
+    pub(crate) fn series(&self, site: &CompiledSite, observers: &RequestObservers) -> &Arc<MetricSeries> {
         self.series.get_or_init(|| observers.metrics.series(&site.name, &self.name))
     }
 }

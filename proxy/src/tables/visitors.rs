@@ -11,7 +11,7 @@ use super::site::RulePlan;
 
 /// The network through which a client has reached a site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Network {
+pub(crate) enum ClientNetwork {
     /// A port of the host, which anybody may reach.
     Host,
     /// The proxy's own overlay address.
@@ -21,14 +21,14 @@ pub(crate) enum Network {
 /// A client, as far as that decides which sites exist for it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SiteClient {
-    pub(crate) network: Network,
+    pub(crate) network: ClientNetwork,
     pub(crate) peer: IpAddr,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ClientOrigin,
 }
 
 /// The sender of a connection's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ClientOrigin {
     /// The connection's peer itself.
     Peer,
     /// The client that a trusted proxy in front has named.
@@ -40,19 +40,19 @@ pub(crate) enum Origin {
 impl SiteClient {
     /// Whether it is outside the overlay, or counts as such.
     pub(crate) fn is_external(&self) -> bool {
-        self.network == Network::Host || self.origin != Origin::Peer
+        self.network == ClientNetwork::Host || self.origin != ClientOrigin::Peer
     }
 
     pub(crate) fn address(&self) -> IpAddr {
         match self.origin {
-            Origin::Forwarded(address) => address,
-            Origin::Peer | Origin::Unknown => self.peer,
+            ClientOrigin::Forwarded(address) => address,
+            ClientOrigin::Peer | ClientOrigin::Unknown => self.peer,
         }
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Listed {
+pub(crate) struct VisitorTable {
     clients: ListedClients,
     /// The addresses of all entries.
     named: BTreeSet<IpAddr>,
@@ -60,7 +60,7 @@ pub(crate) struct Listed {
     judged: BTreeSet<SocketAddr>,
 }
 
-impl Listed {
+impl VisitorTable {
     pub(super) fn new(clients: ListedClients, instances: impl Iterator<Item = SocketAddr>) -> Self {
         Self { named: clients.members.values().flatten().copied().collect(), judged: instances.collect(), clients }
     }
@@ -68,10 +68,12 @@ impl Listed {
     /// Whether a list has a client. No range has a device, and no forwarded address makes a client a device or a container.
     pub(super) fn has(&self, list: &[Visitor], client: &SiteClient, is_device: bool) -> bool {
         list.iter().any(|visitor| match (visitor, client.origin) {
-            (Visitor::Range(_), Origin::Unknown) => true,
+            (Visitor::Range(_), ClientOrigin::Unknown) => true,
             (Visitor::Range(range), _) => !is_device && range.contains(client.address()),
-            (named, Origin::Peer) => self.clients.members.get(named).is_some_and(|all| all.contains(&client.peer)),
-            (_, Origin::Forwarded(_) | Origin::Unknown) => false,
+            (named, ClientOrigin::Peer) => {
+                self.clients.members.get(named).is_some_and(|all| all.contains(&client.peer))
+            }
+            (_, ClientOrigin::Forwarded(_) | ClientOrigin::Unknown) => false,
         })
     }
 

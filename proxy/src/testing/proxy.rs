@@ -19,14 +19,14 @@ use tokio::sync::mpsc;
 
 use super::{Backend, Message, Wire, until_idle};
 use crate::clock::now_ms;
-use crate::observe::Observers;
-use crate::request::Network;
+use crate::observe::RequestObservers;
+use crate::request::ClientNetwork;
 use crate::serve::{self, ListenerKind};
-use crate::shared::{Shared, Stage};
+use crate::shared::{ProcessStage, SharedState};
 use crate::socket::{Socket, memory};
-use crate::tables::{Compiler, GatewayCompiler, MeshCompiler};
+use crate::tables::{GatewayCompiler, MeshCompiler, TablesCompiler};
 use crate::tickets::TicketLookup;
-use crate::upstream::{Ends, Fetcher};
+use crate::upstream::{HttpFetcher, SocketAddresses};
 
 pub(crate) const CLIENT: &str = "192.0.2.100";
 pub(crate) const OTHER_CLIENT: &str = "192.0.2.67";
@@ -42,7 +42,7 @@ pub(crate) enum Kind {
 
 pub(crate) struct Proxy {
     pub(crate) kind: Kind,
-    pub(crate) shared: &'static Shared,
+    pub(crate) shared: &'static SharedState,
     /// The instances by service. Call [`Self::apply`] after a change.
     pub(crate) pools: BTreeMap<String, Vec<PoolInstance>>,
     /// The shares by the pool's key, and the instances that have left the pools. A Gateway has neither.
@@ -56,7 +56,7 @@ pub(crate) struct Proxy {
     pub(crate) tickets: Arc<Mutex<HashMap<IpAddr, TicketInfo>>>,
     settings: String,
     next_port: u16,
-    site_compiler: Compiler,
+    site_compiler: TablesCompiler,
     gateway_compiler: GatewayCompiler,
     mesh_compiler: MeshCompiler,
 }
@@ -136,7 +136,9 @@ impl Proxy {
 
     pub(crate) fn connect_from(&self, client: &str) -> Wire {
         match self.kind {
-            Kind::Site => self.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: Network::Host }, client),
+            Kind::Site => {
+                self.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Host }, client)
+            }
             Kind::Gateway => self.connect_to(ListenerKind::Gateway { port: CALLED.port() }, client),
             Kind::Mesh => self.connect_by_ticket(Side::Client, client, CALLED, Vec::new()),
         }
@@ -144,7 +146,7 @@ impl Proxy {
 
     pub(crate) fn connect_to(&self, listener: ListenerKind, client: &str) -> Wire {
         let (near, far) = memory::pipe();
-        let addresses = Ends { client: SocketAddr::new(client.parse().unwrap(), 4000), server: CALLED };
+        let addresses = SocketAddresses { client: SocketAddr::new(client.parse().unwrap(), 4000), server: CALLED };
         serve::admit(self.shared, listener, Socket::Memory(far), addresses);
         Wire::new(near)
     }
@@ -188,9 +190,9 @@ impl Proxy {
     }
 
     fn new(kind: Kind) -> Self {
-        let (observers, _) = Observers::start().unwrap();
-        let shared = Box::leak(Box::new(Shared::new(observers, Fetcher(None)).unwrap()));
-        shared.enter(Stage::Serving);
+        let (observers, _) = RequestObservers::start().unwrap();
+        let shared = Box::leak(Box::new(SharedState::new(observers, HttpFetcher(None)).unwrap()));
+        shared.enter(ProcessStage::Serving);
 
         let tickets = Arc::<Mutex<HashMap<_, _>>>::default();
         let known = Arc::clone(&tickets);
@@ -214,7 +216,7 @@ impl Proxy {
             tickets,
             settings: String::new(),
             next_port: 9000,
-            site_compiler: Compiler::default(),
+            site_compiler: TablesCompiler::default(),
             gateway_compiler: GatewayCompiler::default(),
             mesh_compiler: MeshCompiler::default(),
         }

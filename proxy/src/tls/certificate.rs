@@ -30,7 +30,7 @@ const MAX_EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Bundle {
+pub(crate) struct PemBundle {
     /// The site that it is for, or the file that it came from.
     pub(crate) name: String,
     pub(crate) chain: String,
@@ -46,13 +46,13 @@ pub(crate) struct Bundle {
     pub(crate) known_to: BTreeSet<String>,
 }
 
-impl fmt::Debug for Bundle {
+impl fmt::Debug for PemBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Bundle").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Bundle {
+impl PemBundle {
     /// Encodes a certificate that this proxy has generated.
     pub(crate) fn generated(name: &str, certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Self {
         Self {
@@ -71,11 +71,11 @@ impl Bundle {
 
 /// A parsed certificate chain with the matching key.
 #[derive(Debug)]
-pub(crate) struct Certificate {
+pub(crate) struct TlsCertificate {
     pub(crate) key: Arc<CertifiedKey>,
     /// The names that it covers, in lower case.
     pub(crate) names: Vec<String>,
-    pub(crate) bundle: Bundle,
+    pub(crate) bundle: PemBundle,
     pub(crate) fingerprint: String,
     /// Its validity, in Unix milliseconds.
     pub(crate) valid_ms: Range<u64>,
@@ -83,13 +83,13 @@ pub(crate) struct Certificate {
     pub(crate) identifier: Option<CertificateIdentifier<'static>>,
 }
 
-impl Certificate {
+impl TlsCertificate {
     /// Checks a chain and its key.
     pub(crate) fn of_pem(chain: &str, key: &str) -> Result<Self> {
-        Self::new(Bundle { chain: chain.to_owned(), key: key.to_owned().into(), ..Bundle::default() })
+        Self::new(PemBundle { chain: chain.to_owned(), key: key.to_owned().into(), ..PemBundle::default() })
     }
 
-    pub(crate) fn new(bundle: Bundle) -> Result<Self> {
+    pub(crate) fn new(bundle: PemBundle) -> Result<Self> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(bundle.chain.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| anyhow!("the certificate is not valid PEM"))?;
@@ -119,14 +119,14 @@ impl Certificate {
     }
 
     /// Its expiry, if that is past or near: in the last sixth of its lifetime, and at most 14 days ahead.
-    pub(crate) fn expiry_warning(&self, now_ms: u64) -> Option<Expiry> {
+    pub(crate) fn expiry_warning(&self, now_ms: u64) -> Option<ExpiryWarning> {
         let expiry = Timestamp::from_unix_ms(self.valid_ms.end);
         let warn_from_ms = self.after_sixths(5).max(self.valid_ms.end.saturating_sub(MAX_EXPIRY_NOTICE_MS));
 
         if now_ms >= self.valid_ms.end {
-            Some(Expiry::Past(expiry))
+            Some(ExpiryWarning::Past(expiry))
         } else if now_ms >= warn_from_ms {
-            Some(Expiry::Near(expiry))
+            Some(ExpiryWarning::Near(expiry))
         } else {
             None
         }
@@ -135,12 +135,12 @@ impl Certificate {
 
 /// An expiry that the administrator should know of.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Expiry {
+pub(crate) enum ExpiryWarning {
     Near(Timestamp),
     Past(Timestamp),
 }
 
-impl fmt::Display for Expiry {
+impl fmt::Display for ExpiryWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Near(time) => write!(f, "expires at {}", time.to_short_string()),

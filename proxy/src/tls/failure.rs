@@ -9,7 +9,7 @@ use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, InvalidMes
 
 /// The other end of a handshake. Each kind is configured in another place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Peer {
+pub(crate) enum TlsPeer {
     /// An instance behind a rule's `tls`.
     Instance,
     /// The server at a rule's URL.
@@ -24,7 +24,7 @@ pub(crate) enum Peer {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum TlsFailure {
     #[error("the client presented no certificate, or has only one with an unsupported key such as P-521")]
     NoCertificate,
     #[error("the certificate is self-signed or comes from an unknown authority")]
@@ -73,7 +73,7 @@ pub(crate) enum Failure {
     Other(String),
 }
 
-impl Failure {
+impl TlsFailure {
     /// The cause of a failed handshake with a server.
     pub(crate) fn of_server(error: &io::Error) -> Self {
         match tls_error(error) {
@@ -101,46 +101,50 @@ impl Failure {
     }
 
     /// The cause and the remedy in one line.
-    pub(crate) fn explain(&self, peer: Peer) -> String {
+    pub(crate) fn explain(&self, peer: TlsPeer) -> String {
         format!("{self}; {}", self.remedy(peer))
     }
 
-    pub(crate) fn remedy(&self, peer: Peer) -> &'static str {
+    pub(crate) fn remedy(&self, peer: TlsPeer) -> &'static str {
         match self {
             Self::UnknownIssuer | Self::BadSignature | Self::NoAuthority => match peer {
-                Peer::AuthServer => "add its authority to the system's, and reload the proxy",
-                Peer::Instance | Peer::UrlServer => {
+                TlsPeer::AuthServer => "add its authority to the system's, and reload the proxy",
+                TlsPeer::Instance | TlsPeer::UrlServer => {
                     "put the certificate or its authority into `tls.ca`, or set `tls.verify = false`"
                 }
-                Peer::KubernetesBackend => "name its authority in the BackendTLSPolicy, or in `proxy-ssl-secret`",
-                Peer::OutsideServer => "add its authority to the system's, or to `jwt.ca` or `acme.ca`",
-                Peer::Client => "add the certificate or its authority to `client_ca`, or to the Gateway's authorities",
+                TlsPeer::KubernetesBackend => "name its authority in the BackendTLSPolicy, or in `proxy-ssl-secret`",
+                TlsPeer::OutsideServer => "add its authority to the system's, or to `jwt.ca` or `acme.ca`",
+                TlsPeer::Client => {
+                    "add the certificate or its authority to `client_ca`, or to the Gateway's authorities"
+                }
             },
             Self::WrongName { .. } | Self::UnknownName => match peer {
-                Peer::Instance => "set `tls.name` to a name of the certificate",
-                Peer::KubernetesBackend => "correct the names in the BackendTLSPolicy, or `proxy-ssl-name`",
-                Peer::UrlServer => "set `tls.name` to a name of the certificate, or set `tls.verify = false`",
-                Peer::AuthServer | Peer::OutsideServer | Peer::Client => "use a name of the certificate in the URL",
+                TlsPeer::Instance => "set `tls.name` to a name of the certificate",
+                TlsPeer::KubernetesBackend => "correct the names in the BackendTLSPolicy, or `proxy-ssl-name`",
+                TlsPeer::UrlServer => "set `tls.name` to a name of the certificate, or set `tls.verify = false`",
+                TlsPeer::AuthServer | TlsPeer::OutsideServer | TlsPeer::Client => {
+                    "use a name of the certificate in the URL"
+                }
             },
             Self::NoTls | Self::Closed | Self::Timeout => match peer {
-                Peer::Instance => "check the port, and remove `tls` if it speaks plain HTTP",
-                Peer::KubernetesBackend => "check the port, and the BackendTLSPolicy or `backend-protocol`",
-                Peer::UrlServer | Peer::AuthServer | Peer::OutsideServer | Peer::Client => {
+                TlsPeer::Instance => "check the port, and remove `tls` if it speaks plain HTTP",
+                TlsPeer::KubernetesBackend => "check the port, and the BackendTLSPolicy or `backend-protocol`",
+                TlsPeer::UrlServer | TlsPeer::AuthServer | TlsPeer::OutsideServer | TlsPeer::Client => {
                     "check the URL's scheme and port"
                 }
             },
             Self::NoProtocol => match peer {
-                Peer::Instance | Peer::UrlServer => "change the rule's `protocol`",
-                Peer::KubernetesBackend => "change the port's `appProtocol`, or `backend-protocol`",
-                Peer::AuthServer | Peer::OutsideServer | Peer::Client => "enable HTTP/1.1 there",
+                TlsPeer::Instance | TlsPeer::UrlServer => "change the rule's `protocol`",
+                TlsPeer::KubernetesBackend => "change the port's `appProtocol`, or `backend-protocol`",
+                TlsPeer::AuthServer | TlsPeer::OutsideServer | TlsPeer::Client => "enable HTTP/1.1 there",
             },
-            Self::CertificateRequired if peer == Peer::KubernetesBackend => {
+            Self::CertificateRequired if peer == TlsPeer::KubernetesBackend => {
                 "name one in the Gateway's `clientCertificateRef`, or in `proxy-ssl-secret`"
             }
             Self::CertificateRequired => "turn that off, because the proxy presents none",
             Self::Expired(_) | Self::AuthorityExpired => "renew it",
             Self::NotValidYet(_) => "check the clocks of this host and of the issuer",
-            Self::WrongPurpose if peer == Peer::Client => "issue one with `extendedKeyUsage=clientAuth`",
+            Self::WrongPurpose if peer == TlsPeer::Client => "issue one with `extendedKeyUsage=clientAuth`",
             Self::WrongPurpose => "issue one with `extendedKeyUsage=serverAuth`",
             Self::ChainTooLong => "raise `auth-tls-verify-depth`",
             Self::Revoked => "issue a new one",
@@ -190,8 +194,8 @@ impl Failure {
 }
 
 /// Lets a verifier return a cause for which rustls has no variant.
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<TlsFailure> for Error {
+    fn from(failure: TlsFailure) -> Self {
         CertificateError::Other(OtherError(Arc::new(failure))).into()
     }
 }

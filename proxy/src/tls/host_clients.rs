@@ -17,7 +17,7 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::num_bigint::BigUint;
 
-use super::failure::Failure;
+use super::failure::TlsFailure;
 use super::verifiers::{AnyClientWithKey, TrustedClient};
 use super::{ServerSettings, parse, signatures, subject};
 use crate::digest;
@@ -36,12 +36,12 @@ pub(crate) struct HostClients {
     listed: CertificateList,
     verifier: TrustedClient,
     /// By the issuer's name in DER.
-    revocations: HashMap<Vec<u8>, Revocations>,
+    revocations: HashMap<Vec<u8>, RevocationList>,
 }
 
 /// The revocation lists of one issuer. They come from the same Secret as the authorities, so their signatures add nothing.
 #[derive(Debug, Default)]
-struct Revocations {
+struct RevocationList {
     serials: HashSet<BigUint>,
     /// In Unix seconds.
     expires: i64,
@@ -51,14 +51,14 @@ struct Revocations {
 #[derive(Debug)]
 pub(crate) struct ClientChain {
     certificates: Vec<CertificateDer<'static>>,
-    verdict: Mutex<Option<Arc<Judgement>>>,
+    verdict: Mutex<Option<Arc<CertificateVerdict>>>,
 }
 
 /// A client's certificate, as one requirement sees it.
 #[derive(Debug)]
-pub(crate) struct Judgement {
+pub(crate) struct CertificateVerdict {
     requirement_id: u64,
-    pub(crate) failure: Option<Failure>,
+    pub(crate) failure: Option<TlsFailure>,
     pub(crate) subject: String,
     pub(crate) issuer: String,
     pub(crate) der: CertificateDer<'static>,
@@ -86,7 +86,7 @@ impl HostClients {
     }
 
     /// Judges a chain; `None` if it is empty.
-    pub(crate) fn judge(&self, chain: &ClientChain) -> Option<Arc<Judgement>> {
+    pub(crate) fn judge(&self, chain: &ClientChain) -> Option<Arc<CertificateVerdict>> {
         let (own, offered) = chain.certificates.split_first()?;
         let mut known = chain.verdict.lock();
         if known.as_ref().is_some_and(|verdict| verdict.requirement_id == self.id) {
@@ -94,12 +94,13 @@ impl HostClients {
         }
 
         let failure = self.verify(own, offered, UnixTime::now()).err().map(|error| match error {
-            Error::InvalidCertificate(error) => Failure::of_certificate(&error),
-            other => Failure::InvalidCertificate(other.to_string()),
+            Error::InvalidCertificate(error) => TlsFailure::of_certificate(&error),
+            other => TlsFailure::InvalidCertificate(other.to_string()),
         });
         let names = parse(own).map(|leaf| (subject::rfc2253(leaf.subject()), subject::rfc2253(leaf.issuer())));
         let (subject, issuer) = names.unwrap_or_default();
-        *known = Some(Arc::new(Judgement { requirement_id: self.id, failure, subject, issuer, der: own.clone() }));
+        *known =
+            Some(Arc::new(CertificateVerdict { requirement_id: self.id, failure, subject, issuer, der: own.clone() }));
         known.clone()
     }
 
@@ -111,7 +112,7 @@ impl HostClients {
         self.verifier.verify_client_cert(own, &issuers, now)?;
 
         if issuers.len().saturating_sub(1) > self.requirement.max_intermediates as usize {
-            return Err(Failure::ChainTooLong.into());
+            return Err(TlsFailure::ChainTooLong.into());
         }
         Ok(self.check_revocations(&path, now)?)
     }
@@ -130,7 +131,7 @@ impl HostClients {
     }
 
     /// Requires a current list from each issuer, as nginx does once there is any.
-    fn check_revocations(&self, path: &[X509Certificate<'_>], now: UnixTime) -> Result<(), Failure> {
+    fn check_revocations(&self, path: &[X509Certificate<'_>], now: UnixTime) -> Result<(), TlsFailure> {
         if self.revocations.is_empty() {
             return Ok(());
         }
@@ -138,10 +139,10 @@ impl HostClients {
         for (index, certificate) in path.iter().enumerate() {
             let is_anchor = index + 1 == path.len() && self.listed.0.iter().any(|der| der == certificate.as_raw());
             match self.revocations.get(certificate.issuer().as_raw()) {
-                Some(list) if list.serials.contains(&certificate.serial) => return Err(Failure::Revoked),
+                Some(list) if list.serials.contains(&certificate.serial) => return Err(TlsFailure::Revoked),
                 Some(list) if list.expires >= now.as_secs() as i64 => {}
                 _ if is_anchor => {}
-                _ => return Err(Failure::NoRevocationList),
+                _ => return Err(TlsFailure::NoRevocationList),
             }
         }
         Ok(())
@@ -152,8 +153,8 @@ fn is_issued_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>)
     certificate.issuer().as_raw() == issuer.subject().as_raw() && signatures::verify_issued(certificate, issuer).is_ok()
 }
 
-fn read_revocations(pem: &str) -> Result<HashMap<Vec<u8>, Revocations>> {
-    let mut by_issuer = HashMap::<_, Revocations>::new();
+fn read_revocations(pem: &str) -> Result<HashMap<Vec<u8>, RevocationList>> {
+    let mut by_issuer = HashMap::<_, RevocationList>::new();
     for der in revocation_lists(pem).map_err(|why| anyhow!(why))? {
         let (_, list) = x509_parser::parse_x509_crl(&der)?;
         let known = by_issuer.entry(list.issuer().as_raw().to_vec()).or_default();

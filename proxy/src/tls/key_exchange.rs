@@ -9,8 +9,8 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, SupportedKxGroup};
 /// The provider for calling servers. Some appliances fail on the long hello of the hybrid.
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| provider(&[X25519, SECP256R1, SECP384R1]));
 
-/// The providers for clients, one for each [`Group`]. The hybrid outranks the others, which serve TLS 1.2.
-static PROVIDERS: LazyLock<[Arc<CryptoProvider>; Group::ALL.len()]> = LazyLock::new(|| {
+/// The providers for clients, one for each [`KeyExchangeGroup`]. The hybrid outranks the others, which serve TLS 1.2.
+static PROVIDERS: LazyLock<[Arc<CryptoProvider>; KeyExchangeGroup::ALL.len()]> = LazyLock::new(|| {
     [
         provider(&[X25519MLKEM768, X25519, SECP256R1, SECP384R1]),
         provider(&[X25519]),
@@ -29,7 +29,7 @@ fn provider(groups: &[&'static dyn SupportedKxGroup]) -> Arc<CryptoProvider> {
 ///
 /// The TLS library takes the strongest group that both sides know, even if the client has sent no key for it. That costs a second hello.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Group {
+pub(crate) enum KeyExchangeGroup {
     #[default]
     Hybrid,
     X25519,
@@ -37,7 +37,7 @@ pub(crate) enum Group {
     P384,
 }
 
-impl Group {
+impl KeyExchangeGroup {
     pub(super) const ALL: [Self; 4] = [Self::Hybrid, Self::X25519, Self::P256, Self::P384];
 
     /// The first of a client's groups that the proxy knows. Clients send their keys for those that they prefer.
@@ -58,7 +58,7 @@ mod tests {
     use tokio_rustls::rustls::{ClientConnection, HandshakeKind};
 
     use super::*;
-    use crate::tls::certificate::{Bundle, Certificate};
+    use crate::tls::certificate::{PemBundle, TlsCertificate};
     use crate::tls::verifiers::AnyServer;
 
     /// Returns the kind and the group of a handshake with a client that has a key for the first of its groups.
@@ -74,8 +74,8 @@ mod tests {
 
         let key = rcgen::KeyPair::generate().unwrap();
         let signed = rcgen::CertificateParams::new(["a".to_owned()]).unwrap().self_signed(&key).unwrap();
-        let certificate = Certificate::new(Bundle::generated("a", &signed, &key)).unwrap();
-        let group = Group::choose(accepted.client_hello().named_groups().unwrap());
+        let certificate = TlsCertificate::new(PemBundle::generated("a", &signed, &key)).unwrap();
+        let group = KeyExchangeGroup::choose(accepted.client_hello().named_groups().unwrap());
         let config = crate::tls::for_clients(None, Default::default()).unwrap().showing(certificate.key, group);
 
         bytes.clear();

@@ -7,7 +7,7 @@ use overlay_routes::names::certificate_names;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use super::failure::Failure;
+use super::failure::TlsFailure;
 
 /// The most characters of a name in a message.
 const MAX_SHOWN_CHARS: usize = 80;
@@ -42,7 +42,7 @@ pub(super) fn covers(certificate: &X509Certificate<'_>, expected: &str) -> bool 
 }
 
 /// The failure of a certificate that has none of the expected names.
-pub(super) fn mismatch(certificate: &X509Certificate<'_>, expected: &[String]) -> Failure {
+pub(super) fn mismatch(certificate: &X509Certificate<'_>, expected: &[String]) -> TlsFailure {
     let mut presented = Vec::new();
     for name in alternative_names(certificate) {
         match name {
@@ -56,7 +56,7 @@ pub(super) fn mismatch(certificate: &X509Certificate<'_>, expected: &[String]) -
     }
 
     let presented = if presented.is_empty() { "no name".to_owned() } else { first_names(presented) };
-    Failure::WrongName { presented, wanted: first_names(expected) }
+    TlsFailure::WrongName { presented, wanted: first_names(expected) }
 }
 
 fn common_name<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {

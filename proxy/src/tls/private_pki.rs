@@ -13,7 +13,7 @@ use x509_parser::oid_registry::OID_X509_EXT_NAME_CONSTRAINTS;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
-use super::failure::Failure;
+use super::failure::TlsFailure;
 use super::{names, parse, signatures};
 
 /// The most certificates of a peer's chain that are considered, as in webpki. This bounds the work for one handshake.
@@ -21,28 +21,28 @@ const MAX_INTERMEDIATES: usize = 6;
 
 /// The role of a certificate's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     Client,
     Server,
 }
 
 /// The parameters of one verification. Certificates are in DER.
-pub(super) struct Verification<'a> {
+pub(super) struct ChainVerification<'a> {
     /// The certificates that pass as they are.
     pub(super) pinned: &'a [Vec<u8>],
     /// The certificates at which a chain may end.
     pub(super) authorities: &'a [Vec<u8>],
-    pub(super) purpose: Purpose,
+    pub(super) purpose: CertificatePurpose,
     pub(super) now: UnixTime,
 }
 
-impl Verification<'_> {
+impl ChainVerification<'_> {
     /// Whether a certificate is of a kind that webpki cannot judge. For all others its refusal stands.
     pub(super) fn applies_to(&self, leaf: &X509Certificate<'_>) -> bool {
         self.is_pinned(leaf)
             || leaf.version() == X509Version::V1
             || leaf.is_ca()
-            || self.purpose == Purpose::Server && names::has_only_common_name(leaf)
+            || self.purpose == CertificatePurpose::Server && names::has_only_common_name(leaf)
     }
 
     /// Checks everything but the names.
@@ -107,10 +107,10 @@ impl Verification<'_> {
     ) -> Result<(), Error> {
         signatures::verify_issued(certificate, issuer)?;
         if !may_issue(issuer, depth) {
-            return Err(Failure::NoAuthority.into());
+            return Err(TlsFailure::NoAuthority.into());
         }
 
-        self.check_dates(issuer).map_err(|_| Failure::AuthorityExpired)?;
+        self.check_dates(issuer).map_err(|_| TlsFailure::AuthorityExpired)?;
         self.check_purpose(issuer)?;
         check_extensions(issuer)
     }
@@ -131,8 +131,8 @@ impl Verification<'_> {
     fn check_purpose(&self, certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
         let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
         let is_allowed = usage.is_none_or(|usage| match self.purpose {
-            Purpose::Client => usage.value.client_auth,
-            Purpose::Server => usage.value.server_auth,
+            CertificatePurpose::Client => usage.value.client_auth,
+            CertificatePurpose::Server => usage.value.server_auth,
         });
         if is_allowed { Ok(()) } else { Err(CertificateError::InvalidPurpose) }
     }
@@ -163,7 +163,7 @@ fn may_issue(issuer: &X509Certificate<'_>, depth: usize) -> bool {
 fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), Error> {
     for extension in certificate.extensions() {
         if extension.oid == OID_X509_EXT_NAME_CONSTRAINTS {
-            return Err(Failure::NameConstraints.into());
+            return Err(TlsFailure::NameConstraints.into());
         }
 
         let is_understood = matches!(

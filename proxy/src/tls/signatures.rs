@@ -7,7 +7,7 @@ use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, PeerM
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::certificate::X509Certificate;
 
-use super::failure::Failure;
+use super::failure::TlsFailure;
 use super::{PROVIDER, parse};
 
 /// Checks that the peer of a TLS 1.2 handshake has the key of its certificate.
@@ -66,7 +66,7 @@ fn verify(
     let key = signer.public_key();
     let key_kind = sequence_field(key.raw, 0).ok_or(CertificateError::BadEncoding)?;
     let Some(algorithm) = algorithms.find(|algorithm| algorithm.public_key_alg_id().as_ref() == key_kind) else {
-        return Err(Failure::UnsupportedAlgorithm.into());
+        return Err(TlsFailure::UnsupportedAlgorithm.into());
     };
 
     let verified = algorithm.verify_signature(&key.subject_public_key.data, message, signature);

@@ -25,7 +25,7 @@ fn pem(names: &str) -> String {
 
 fn identity(chain: &str) -> Arc<CertifiedKey> {
     let key = if chain == "rsa" { RSA_KEY } else { EC_KEY };
-    Certificate::of_pem(&pem(chain), key).unwrap().key
+    TlsCertificate::of_pem(&pem(chain), key).unwrap().key
 }
 
 fn server(identity: Arc<CertifiedKey>, version: &'static SupportedProtocolVersion) -> TlsAcceptor {
@@ -41,23 +41,23 @@ fn client(identity: Arc<CertifiedKey>, version: &'static SupportedProtocolVersio
     Arc::new(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))).into()
 }
 
-async fn server_failure(config: Arc<ClientConfig>, name: &'static str, server: TlsAcceptor) -> Option<Failure> {
+async fn server_failure(config: Arc<ClientConfig>, name: &'static str, server: TlsAcceptor) -> Option<TlsFailure> {
     let (near, far) = memory::pipe();
     let (result, _) =
         tokio::join!(TlsConnector::from(config).connect(name.try_into().unwrap(), near), server.accept(far));
-    result.err().as_ref().map(Failure::of_server)
+    result.err().as_ref().map(TlsFailure::of_server)
 }
 
-async fn client_failure(listed: &CertificateList, client: TlsConnector) -> Option<Failure> {
+async fn client_failure(listed: &CertificateList, client: TlsConnector) -> Option<TlsFailure> {
     let settings = for_clients(Some(listed), TlsVersion::Tls12).unwrap();
-    let server = TlsAcceptor::from(Arc::new(settings.showing(identity("regular"), Group::X25519)));
+    let server = TlsAcceptor::from(Arc::new(settings.showing(identity("regular"), KeyExchangeGroup::X25519)));
     let (near, far) = memory::pipe();
     let (_, result) = tokio::join!(client.connect("box.test".try_into().unwrap(), near), server.accept(far));
-    result.err().map(|error| Failure::of_client(&error).unwrap())
+    result.err().map(|error| TlsFailure::of_client(&error).unwrap())
 }
 
 /// Shows a certificate as an instance, a Kubernetes backend and a client, in each version of TLS. All must agree.
-async fn failure(listed: &str, shown: Arc<CertifiedKey>) -> Option<Failure> {
+async fn failure(listed: &str, shown: Arc<CertifiedKey>) -> Option<TlsFailure> {
     let backend = ServiceTls {
         server_name: None,
         trust: BackendTrust::Given(pem(listed)),
@@ -155,7 +155,7 @@ async fn no_chain_passes_that_openssl_refuses() {
     let blocks = include_str!("fixtures/certificates.pem").split("# ").skip(1);
     let names: Vec<&str> = blocks.filter_map(|block| block.lines().next()).collect();
     let (leaves, issuers): (Vec<&str>, Vec<&str>) =
-        names.iter().partition(|name| Certificate::of_pem(&pem(name), EC_KEY).is_ok());
+        names.iter().partition(|name| TlsCertificate::of_pem(&pem(name), EC_KEY).is_ok());
     let directory = tempfile::tempdir().unwrap();
     let mut stricter = Vec::new();
 
@@ -192,8 +192,8 @@ async fn copy_of_a_trusted_certificate_without_its_key_is_refused() {
     for shown in ["self-signed", "v1-by-ca"] {
         let key = PROVIDER.key_provider.load_private_key(PrivateKeyDer::from_pem_slice(other_key.as_bytes()).unwrap());
         let copy = CertifiedKey::new(identity(shown).cert.clone(), key.unwrap());
-        assert_eq!(failure("self-signed ca", Arc::new(copy)).await, Some(Failure::BadSignature));
-        assert!(Certificate::of_pem(&pem(shown), &other_key).is_err());
+        assert_eq!(failure("self-signed ca", Arc::new(copy)).await, Some(TlsFailure::BadSignature));
+        assert!(TlsCertificate::of_pem(&pem(shown), &other_key).is_err());
     }
 }
 
@@ -207,7 +207,7 @@ async fn pinned_certificate_needs_the_name_and_a_refusal_lists_its_own() {
         ("other-name", "box.test", Some("other.test")),
     ] {
         let config = for_servers(Some(&authorities(&pem(shown)).unwrap()), HTTP1).unwrap();
-        let expected = presented.map(|names| Failure::WrongName { presented: names.into(), wanted: name.into() });
+        let expected = presented.map(|names| TlsFailure::WrongName { presented: names.into(), wanted: name.into() });
         assert_eq!(server_failure(config, name, server(identity(shown), &version::TLS13)).await, expected);
     }
 }

@@ -13,8 +13,8 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::extensions::GeneralName;
 
-use super::failure::Failure;
-use super::private_pki::{Purpose, Verification, is_end_entity};
+use super::failure::TlsFailure;
+use super::private_pki::{CertificatePurpose, ChainVerification, is_end_entity};
 use super::{PROVIDER, is_current, names, parse, roots, signatures};
 
 /// The methods that check that the peer has the key of its certificate.
@@ -181,10 +181,10 @@ impl ServerCertVerifier for TrustedServer {
         };
 
         let leaf = parse(own)?;
-        let verification = Verification {
+        let verification = ChainVerification {
             pinned: &self.store.pinned,
             authorities: &self.store.private_authorities,
-            purpose: Purpose::Server,
+            purpose: CertificatePurpose::Server,
             now,
         };
         if !verification.applies_to(&leaf) {
@@ -279,7 +279,7 @@ impl TrustedClient {
             match verifier.verify_client_cert(own, intermediates, now) {
                 Ok(_) if is_end_entity(authority) => {}
                 Ok(_) if is_current(authority, now.as_secs()) => return Ok(()),
-                Ok(_) => refusal = Failure::AuthorityExpired.into(),
+                Ok(_) => refusal = TlsFailure::AuthorityExpired.into(),
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                 Err(other) => refusal = other,
             }
@@ -304,8 +304,12 @@ impl ClientCertVerifier for TrustedClient {
         };
 
         let leaf = parse(own)?;
-        let verification =
-            Verification { pinned: &self.listed, authorities: &self.listed, purpose: Purpose::Client, now };
+        let verification = ChainVerification {
+            pinned: &self.listed,
+            authorities: &self.listed,
+            purpose: CertificatePurpose::Client,
+            now,
+        };
         if !verification.applies_to(&leaf) {
             return Err(refusal);
         }

@@ -1,12 +1,12 @@
 //! The differences from a direct connection that are allowed. `docs/reference/proxy.md` gives the reason for each.
 
-use super::script::{Course, Field, Head};
-use super::setup::{Protocols, Setup};
-use super::transcript::{Received, Transcript};
-use super::transport::Failure;
+use super::script::{ExchangeScenario, HeaderField, MessageHead};
+use super::setup::{HttpVersions, TestSetup};
+use super::transcript::{RecordedMessage, Transcript};
+use super::transport::ReceiveFailure;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Difference {
+pub(super) enum AllowedDifference {
     HttpUpgrade,
     HopByHop,
     Framing,
@@ -27,7 +27,7 @@ pub(super) enum Difference {
     HeadLimits,
 }
 
-impl Difference {
+impl AllowedDifference {
     /// In the order of the manual, which is also the order in which they are erased.
     pub(super) const ALL: [Self; 18] = [
         Self::HttpUpgrade,
@@ -75,7 +75,13 @@ impl Difference {
     }
 
     /// Removes this difference from two transcripts of an exchange, where the setup allows it.
-    pub(super) fn erase(self, setup: Setup, scenario: &Course, direct: &mut Transcript, proxied: &mut Transcript) {
+    pub(super) fn erase(
+        self,
+        setup: TestSetup,
+        scenario: &ExchangeScenario,
+        direct: &mut Transcript,
+        proxied: &mut Transcript,
+    ) {
         for (direct, proxied) in direct.requests.iter().zip(&mut proxied.requests) {
             self.erase_addition(setup, &direct.head, &mut proxied.head);
         }
@@ -89,7 +95,7 @@ impl Difference {
     }
 
     /// Removes a header that the proxy may add, but must neither change nor drop.
-    fn erase_addition(self, setup: Setup, direct: &Head, proxied: &mut Head) {
+    fn erase_addition(self, setup: TestSetup, direct: &MessageHead, proxied: &mut MessageHead) {
         let name = match self {
             Self::Framing => "content-length",
             Self::Date if !setup.mode.is_mesh() && direct.status().is_some() => "date",
@@ -100,11 +106,13 @@ impl Difference {
         }
     }
 
-    fn erase_from(self, setup: Setup, scenario: &Course, message: &mut Received) {
-        let Received { head, trailers, .. } = message;
-        let uses_http1 = setup.protocols != Protocols::Http2;
-        let is_early_success = matches!(scenario, Course::Duplex | Course::EarlyResponse | Course::ExpectRefused)
-            && matches!(head.status(), Some(200..300));
+    fn erase_from(self, setup: TestSetup, scenario: &ExchangeScenario, message: &mut RecordedMessage) {
+        let RecordedMessage { head, trailers, .. } = message;
+        let uses_http1 = setup.protocols != HttpVersions::Http2;
+        let is_early_success = matches!(
+            scenario,
+            ExchangeScenario::Duplex | ExchangeScenario::EarlyResponse | ExchangeScenario::ExpectRefused
+        ) && matches!(head.status(), Some(200..300));
 
         match self {
             Self::HttpUpgrade if head.has_token("upgrade", "h2c") || head.has_token("upgrade", "tls/1.2") => {
@@ -112,13 +120,13 @@ impl Difference {
             }
             Self::HopByHop if uses_http1 => erase_hop_by_hop(head),
             Self::Framing => erase_framing(setup, head),
-            Self::EarlySuccess if is_early_success && setup.protocols != Protocols::Http1 => {
+            Self::EarlySuccess if is_early_success && setup.protocols != HttpVersions::Http1 => {
                 head.remove("content-length")
             }
-            Self::JoinedLines if setup.protocols != Protocols::Http1 => join_lines(head, "cookie", "; "),
+            Self::JoinedLines if setup.protocols != HttpVersions::Http1 => join_lines(head, "cookie", "; "),
             Self::JoinedLines if head.status().is_some() => join_lines(head, "trailer", ", "),
             Self::ReasonPhrase if head.status().is_some() && !head.line.is_ascii() => head.line.truncate("200 ".len()),
-            Self::Translation if setup.protocols == Protocols::Http2ToHttp1 => erase_version(message),
+            Self::Translation if setup.protocols == HttpVersions::Http2ToHttp1 => erase_version(message),
             Self::NameCase if head.is_interim() => lower_names(&mut head.fields),
             Self::NameCase => lower_names(trailers),
             Self::FieldOrder => {
@@ -135,7 +143,7 @@ impl Difference {
 }
 
 /// An upgrade concerns both ends, so it has to arrive together with its token in `Connection`.
-fn erase_hop_by_hop(head: &mut Head) {
+fn erase_hop_by_hop(head: &mut MessageHead) {
     let is_upgrade = head.has("upgrade") && head.has_token("connection", "upgrade");
 
     for name in head.tokens("connection").iter().filter(|name| *name != "upgrade") {
@@ -150,36 +158,36 @@ fn erase_hop_by_hop(head: &mut Head) {
     }
 }
 
-fn erase_framing(setup: Setup, head: &mut Head) {
+fn erase_framing(setup: TestSetup, head: &mut MessageHead) {
     head.remove("transfer-encoding");
-    if setup.protocols == Protocols::Http1 && head.status() == Some(304) {
+    if setup.protocols == HttpVersions::Http1 && head.status() == Some(304) {
         head.remove("content-length");
     }
 }
 
-fn join_lines(head: &mut Head, name: &str, separator: &str) {
+fn join_lines(head: &mut MessageHead, name: &str, separator: &str) {
     let Some(first) = head.fields.iter().find(|field| field.is(name)) else { return };
-    let joined = Field::new(&first.name, head.values(name).join(separator.as_bytes()));
+    let joined = HeaderField::new(&first.name, head.values(name).join(separator.as_bytes()));
 
     head.remove(name);
     head.fields.push(joined);
 }
 
-fn erase_version(message: &mut Received) {
+fn erase_version(message: &mut RecordedMessage) {
     lower_names(&mut message.head.fields);
 
-    if let Some(Failure::Reset(_)) = message.failure {
-        message.failure = Some(Failure::Closed);
+    if let Some(ReceiveFailure::Reset(_)) = message.failure {
+        message.failure = Some(ReceiveFailure::Closed);
     }
 }
 
-fn lower_names(fields: &mut [Field]) {
+fn lower_names(fields: &mut [HeaderField]) {
     for field in fields {
         field.name.make_ascii_lowercase();
     }
 }
 
-fn is_forwarding_header(field: &Field) -> bool {
+fn is_forwarding_header(field: &HeaderField) -> bool {
     let name = field.name.to_lowercase();
     name.starts_with("x-forwarded-")
         || matches!(name.as_str(), "forwarded" | "x-real-ip" | "x-original-url" | "proxy" | "proxy-authorization")

@@ -1,11 +1,11 @@
 //! Examples of the allowed differences that generated scripts stay clear of.
 
-use super::setup::{Deployment, Protocols, Setup, TestMode};
+use super::setup::{HttpVersions, TestDeployment, TestMode, TestSetup};
 use crate::testing::{OK, sleep_secs, until_idle};
 
-fn deploy(mode: TestMode) -> Deployment {
+fn deploy(mode: TestMode) -> TestDeployment {
     println!("way: {mode:?}");
-    Deployment::start(Setup { mode, protocols: Protocols::Http1 }, "")
+    TestDeployment::start(TestSetup { mode, protocols: HttpVersions::Http1 }, "")
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 
-use super::script::{Body, Course, Exchange, Field, Framing, Head, INDEX_HEADER, Message, Part};
-use super::setup::{Protocols, Setup};
+use super::script::{
+    BodyPart, ExchangeScenario, Framing, HeaderField, INDEX_HEADER, MessageHead, ScriptedBody, ScriptedExchange,
+    ScriptedMessage,
+};
+use super::setup::{HttpVersions, TestSetup};
 
 /// Longer than the timeouts of a site, which the mesh must not have.
 const MESH_PAUSE_SECS: u64 = 90;
@@ -89,7 +92,7 @@ const OFFERS: &[&str] = &[
     "Connection: Upgrade, HTTP2-Settings\nUpgrade: h2c\nHTTP2-Settings: AAMAAABk",
 ];
 
-pub(super) fn script(setup: Setup) -> impl Strategy<Value = Vec<Exchange>> {
+pub(super) fn script(setup: TestSetup) -> impl Strategy<Value = Vec<ScriptedExchange>> {
     vec(exchange(setup), 1..=4).prop_map(|mut script| {
         for (index, exchange) in script.iter_mut().enumerate() {
             exchange.request.head.add(INDEX_HEADER, index.to_string());
@@ -98,15 +101,15 @@ pub(super) fn script(setup: Setup) -> impl Strategy<Value = Vec<Exchange>> {
     })
 }
 
-fn exchange(setup: Setup) -> BoxedStrategy<Exchange> {
+fn exchange(setup: TestSetup) -> BoxedStrategy<ScriptedExchange> {
     let request = message(setup, request_head(setup), &[Framing::NoBody, Framing::Length, Framing::Chunked]);
     let response = message(setup, response_head(setup), &[Framing::Length, Framing::Chunked, Framing::UntilClose]);
     let interim = rarely(vec(interim_head(), 1..=2));
 
     let parts = (scenario(setup), request, interim, response, select(UPGRADES));
     let fitted = parts.prop_map(move |(scenario, request, interim, response, protocol)| {
-        let mut exchange = Exchange { scenario, request, interim, response };
-        if scenario == Course::Upgrade {
+        let mut exchange = ScriptedExchange { scenario, request, interim, response };
+        if scenario == ExchangeScenario::Upgrade {
             fit_upgrade(&mut exchange, protocol);
         }
         fit_scenario(&mut exchange);
@@ -120,50 +123,54 @@ fn exchange(setup: Setup) -> BoxedStrategy<Exchange> {
     fitted.boxed()
 }
 
-fn scenario(setup: Setup) -> impl Strategy<Value = Course> {
+fn scenario(setup: TestSetup) -> impl Strategy<Value = ExchangeScenario> {
     let mut unusual = vec![
-        Course::SlowReaders { pause_secs: long_pause_secs(setup) },
-        Course::ExpectAccepted,
-        Course::ExpectRefused,
-        Course::ExpectIgnored,
-        Course::Duplex,
-        Course::EarlyResponse,
-        Course::CutRequest,
-        Course::CutResponse,
+        ExchangeScenario::SlowReaders { pause_secs: long_pause_secs(setup) },
+        ExchangeScenario::ExpectAccepted,
+        ExchangeScenario::ExpectRefused,
+        ExchangeScenario::ExpectIgnored,
+        ExchangeScenario::Duplex,
+        ExchangeScenario::EarlyResponse,
+        ExchangeScenario::CutRequest,
+        ExchangeScenario::CutResponse,
     ];
-    if setup.protocols == Protocols::Http1 {
-        unusual.extend([Course::HalfClose, Course::FireAndForget, Course::Upgrade]);
+    if setup.protocols == HttpVersions::Http1 {
+        unusual.extend([ExchangeScenario::HalfClose, ExchangeScenario::FireAndForget, ExchangeScenario::Upgrade]);
     }
-    prop_oneof![1 => Just(Course::Plain), 2 => select(unusual)]
+    prop_oneof![1 => Just(ExchangeScenario::Plain), 2 => select(unusual)]
 }
 
-fn message(setup: Setup, head: BoxedStrategy<Head>, framings: &'static [Framing]) -> BoxedStrategy<Message> {
+fn message(
+    setup: TestSetup,
+    head: BoxedStrategy<MessageHead>,
+    framings: &'static [Framing],
+) -> BoxedStrategy<ScriptedMessage> {
     // The largest part overflows the buffers on its way.
     let length = prop_oneof![20 => 1..100_usize, 4 => select(&[4096, 16_384, 65_535, 65_537][..]), 1 => Just(700_000)];
-    let part = (pause_secs(setup), length).prop_map(|(pause_secs, length)| Part { pause_secs, length });
+    let part = (pause_secs(setup), length).prop_map(|(pause_secs, length)| BodyPart { pause_secs, length });
     let trailers = vec((field(), prop::bool::weighted(0.7)), 0..=2);
 
     let drawn = (pause_secs(setup), head, select(framings), vec(part, 0..=3), trailers);
     let message = drawn.prop_map(|(pause_secs, mut head, framing, parts, trailers)| {
-        let mut body = Body { framing, parts, ..Body::default() };
+        let mut body = ScriptedBody { framing, parts, ..ScriptedBody::default() };
         for (trailer, is_declared) in trailers {
             if is_declared {
                 head.add("Trailer", &trailer.name);
             }
             body.trailers.push(trailer);
         }
-        Message { pause_secs, head, body }
+        ScriptedMessage { pause_secs, head, body }
     });
     message.boxed()
 }
 
-fn request_head(setup: Setup) -> BoxedStrategy<Head> {
+fn request_head(setup: TestSetup) -> BoxedStrategy<MessageHead> {
     let hosts = if setup.mode.is_mesh() { MESH_HOSTS } else { SITE_HOSTS };
     let fields = fields(setup, REQUEST_FIELDS, [CONNECTION_FIELDS, OFFERS].concat());
 
     let head = (select(METHODS), target(), select(hosts), fields).prop_map(|(method, target, host, mut fields)| {
-        fields.insert(0, Field::new("Host", host));
-        Head { line: format!("{method} {target}"), fields }
+        fields.insert(0, HeaderField::new("Host", host));
+        MessageHead { line: format!("{method} {target}"), fields }
     });
     head.boxed()
 }
@@ -174,43 +181,47 @@ fn target() -> impl Strategy<Value = String> {
     (vec(select(SEGMENTS), 0..=4), query).prop_map(|(segments, query)| format!("/{}{query}", segments.join("/")))
 }
 
-fn response_head(setup: Setup) -> BoxedStrategy<Head> {
+fn response_head(setup: TestSetup) -> BoxedStrategy<MessageHead> {
     let fields = fields(setup, RESPONSE_FIELDS, CONNECTION_FIELDS.to_vec());
-    (select(STATUSES), fields).prop_map(|(line, fields)| Head { line: line.to_owned(), fields }).boxed()
+    (select(STATUSES), fields).prop_map(|(line, fields)| MessageHead { line: line.to_owned(), fields }).boxed()
 }
 
-fn interim_head() -> impl Strategy<Value = Head> {
+fn interim_head() -> impl Strategy<Value = MessageHead> {
     let line = select(&["103 Early Hints", "102 Processing"][..]);
-    (line, vec(field(), 0..=2)).prop_map(|(line, fields)| Head { line: line.to_owned(), fields })
+    (line, vec(field(), 0..=2)).prop_map(|(line, fields)| MessageHead { line: line.to_owned(), fields })
 }
 
-fn fields(setup: Setup, known: &'static [&str], http1_only: Vec<&'static str>) -> impl Strategy<Value = Vec<Field>> {
+fn fields(
+    setup: TestSetup,
+    known: &'static [&str],
+    http1_only: Vec<&'static str>,
+) -> impl Strategy<Value = Vec<HeaderField>> {
     let further_count = prop_oneof![30 => Just(0), 1 => Just(70), 1 => Just(120)];
     let drawn = (vec(field(), 0..=4), subsequence(known, 0..=3), rarely(select(http1_only)), further_count);
 
     drawn.prop_map(move |(mut fields, mut entries, http1_entry, further_count)| {
-        if setup.protocols == Protocols::Http1 {
+        if setup.protocols == HttpVersions::Http1 {
             entries.push(http1_entry);
         }
         for line in entries.into_iter().flat_map(str::lines) {
             let (name, value) = line.split_once(": ").unwrap();
-            fields.push(Field::new(name, value));
+            fields.push(HeaderField::new(name, value));
         }
 
-        fields.extend((0..further_count).map(|number| Field::new(&format!("X-{number}"), "1")));
+        fields.extend((0..further_count).map(|number| HeaderField::new(&format!("X-{number}"), "1")));
         fields
     })
 }
 
-fn field() -> impl Strategy<Value = Field> {
-    (select(NAMES), select(VALUES)).prop_map(|(name, value)| Field::new(name, value))
+fn field() -> impl Strategy<Value = HeaderField> {
+    (select(NAMES), select(VALUES)).prop_map(|(name, value)| HeaderField::new(name, value))
 }
 
-fn pause_secs(setup: Setup) -> impl Strategy<Value = u64> {
+fn pause_secs(setup: TestSetup) -> impl Strategy<Value = u64> {
     prop_oneof![12 => Just(0), 4 => 1..=4_u64, 1 => Just(long_pause_secs(setup))]
 }
 
-fn long_pause_secs(setup: Setup) -> u64 {
+fn long_pause_secs(setup: TestSetup) -> u64 {
     if setup.mode.is_mesh() { MESH_PAUSE_SECS } else { SITE_PAUSE_SECS }
 }
 
@@ -219,7 +230,7 @@ fn rarely<S: Strategy<Value: Default>>(strategy: S) -> impl Strategy<Value = S::
     prop::option::weighted(0.25, strategy).prop_map(Option::unwrap_or_default)
 }
 
-fn fit_upgrade(exchange: &mut Exchange, protocol: &str) {
+fn fit_upgrade(exchange: &mut ScriptedExchange, protocol: &str) {
     exchange.response.head.line = "101 Switching Protocols".to_owned();
 
     for message in [&mut exchange.request, &mut exchange.response] {
@@ -233,33 +244,38 @@ fn fit_upgrade(exchange: &mut Exchange, protocol: &str) {
 }
 
 /// Gives the messages the headers and bodies that the scenario needs.
-fn fit_scenario(exchange: &mut Exchange) {
-    let Exchange { scenario, request, response, .. } = exchange;
+fn fit_scenario(exchange: &mut ScriptedExchange) {
+    let ScriptedExchange { scenario, request, response, .. } = exchange;
 
-    if matches!(scenario, Course::ExpectAccepted | Course::ExpectRefused | Course::ExpectIgnored) {
+    if matches!(
+        scenario,
+        ExchangeScenario::ExpectAccepted | ExchangeScenario::ExpectRefused | ExchangeScenario::ExpectIgnored
+    ) {
         request.head.add("Expect", "100-continue");
         require_content(&mut request.body);
     }
 
     match scenario {
-        Course::ExpectRefused | Course::EarlyResponse => {
+        ExchangeScenario::ExpectRefused | ExchangeScenario::EarlyResponse => {
             response.head.remove("connection");
             response.head.add("Connection", "close");
         }
-        Course::CutRequest => {
+        ExchangeScenario::CutRequest => {
             require_content(&mut request.body);
             request.body.is_cut = true;
         }
-        Course::CutResponse => {
+        ExchangeScenario::CutResponse => {
             require_content(&mut response.body);
             response.body.is_cut = true;
             response.head.line = "200 OK".to_owned();
             request.head.line = request.head.line.replace("HEAD ", "GET ");
         }
         // An instance that closes its side ends the upload too.
-        Course::Duplex if response.body.framing == Framing::UntilClose => response.body.framing = Framing::Chunked,
+        ExchangeScenario::Duplex if response.body.framing == Framing::UntilClose => {
+            response.body.framing = Framing::Chunked
+        }
         // If the writer paused too, the times would depend on the size of the buffers.
-        Course::SlowReaders { .. } => {
+        ExchangeScenario::SlowReaders { .. } => {
             for part in request.body.parts.iter_mut().chain(&mut response.body.parts) {
                 part.pause_secs = 0;
             }
@@ -269,33 +285,33 @@ fn fit_scenario(exchange: &mut Exchange) {
 }
 
 /// Makes sure that a body has some bytes, and an end that the receiver can tell from a cut.
-fn require_content(body: &mut Body) {
+fn require_content(body: &mut ScriptedBody) {
     if matches!(body.framing, Framing::NoBody | Framing::UntilClose) {
         body.framing = Framing::Length;
     }
     if body.parts.is_empty() {
-        body.parts.push(Part { pause_secs: 0, length: 1 });
+        body.parts.push(BodyPart { pause_secs: 0, length: 1 });
     }
 }
 
 /// Declares the lengths, and removes the bodies and trailers that the messages cannot have.
-fn fit_framing(setup: Setup, exchange: &mut Exchange) {
-    let Exchange { scenario, request, response, .. } = exchange;
+fn fit_framing(setup: TestSetup, exchange: &mut ScriptedExchange) {
+    let ScriptedExchange { scenario, request, response, .. } = exchange;
     let status = response.head.status();
 
     declare_length(request);
     if status != Some(204) {
         declare_length(response);
     }
-    if *scenario != Course::Upgrade && (request.head.is_head_request() || matches!(status, Some(204 | 304))) {
+    if *scenario != ExchangeScenario::Upgrade && (request.head.is_head_request() || matches!(status, Some(204 | 304))) {
         response.body.framing = Framing::NoBody;
     }
 
-    for Message { head, body, .. } in [request, response] {
+    for ScriptedMessage { head, body, .. } in [request, response] {
         let can_have_trailers = match body.framing {
             Framing::NoBody => false,
             Framing::Chunked => true,
-            Framing::Length | Framing::UntilClose => setup.protocols == Protocols::Http2,
+            Framing::Length | Framing::UntilClose => setup.protocols == HttpVersions::Http2,
         };
         if !can_have_trailers || body.is_cut {
             head.remove("trailer");
@@ -307,7 +323,7 @@ fn fit_framing(setup: Setup, exchange: &mut Exchange) {
     }
 }
 
-fn declare_length(message: &mut Message) {
+fn declare_length(message: &mut ScriptedMessage) {
     if message.body.framing == Framing::Length {
         let missing_bytes = usize::from(message.body.is_cut);
         message.head.add("Content-Length", (message.body.length() + missing_bytes).to_string());
@@ -315,13 +331,13 @@ fn declare_length(message: &mut Message) {
 }
 
 /// Shortens the pauses after which a site would close a new connection, or answer `Expect` itself.
-fn fit_site_timeouts(exchange: &mut Exchange) {
-    let Exchange { scenario, request, response, .. } = exchange;
+fn fit_site_timeouts(exchange: &mut ScriptedExchange) {
+    let ScriptedExchange { scenario, request, response, .. } = exchange;
     request.pause_secs = request.pause_secs.min(SITE_OPENING_SECS);
 
     match scenario {
-        Course::ExpectAccepted | Course::ExpectRefused => response.pause_secs = 0,
-        Course::ExpectIgnored => request.body.parts[0].pause_secs = 0,
+        ExchangeScenario::ExpectAccepted | ExchangeScenario::ExpectRefused => response.pause_secs = 0,
+        ExchangeScenario::ExpectIgnored => request.body.parts[0].pause_secs = 0,
         _ => {}
     }
 }

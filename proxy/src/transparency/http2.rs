@@ -10,33 +10,36 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, Response};
 use tokio::sync::oneshot;
 
-use super::script::{Field, Framing, Head};
-use super::transport::{BodyChunk, Failure, Receiver, Sender};
+use super::script::{Framing, HeaderField, MessageHead};
+use super::transport::{BodyChunk, MessageReceiver, MessageSender, ReceiveFailure};
 
 /// Room for all streams of a script, so that a slow reader stalls no other.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The client's end of a new stream.
-pub(super) fn client_stream(connection: SendRequest<Bytes>) -> (Writer, Reader) {
+pub(super) fn client_stream(connection: SendRequest<Bytes>) -> (Http2Writer, Http2Reader) {
     let (response_sender, response_receiver) = oneshot::channel();
-    (Writer::Request { connection, response_sender }, Reader::Unsent(response_receiver))
+    (Http2Writer::Request { connection, response_sender }, Http2Reader::Unsent(response_receiver))
 }
 
 /// The server's end of a stream.
-pub(super) fn server_stream(request: Request<RecvStream>, responder: SendResponse<Bytes>) -> (Writer, Reader) {
-    (Writer::Response(responder), Reader::Request(Box::new(request)))
+pub(super) fn server_stream(
+    request: Request<RecvStream>,
+    responder: SendResponse<Bytes>,
+) -> (Http2Writer, Http2Reader) {
+    (Http2Writer::Response(responder), Http2Reader::Request(Box::new(request)))
 }
 
-pub(super) enum Writer {
+pub(super) enum Http2Writer {
     Request { connection: SendRequest<Bytes>, response_sender: oneshot::Sender<ResponseFuture> },
     Response(SendResponse<Bytes>),
     Body(SendStream<Bytes>),
     Failed,
 }
 
-impl Writer {
+impl Http2Writer {
     /// Sends a head, and returns the next state.
-    async fn send_head(self, head: &Head, framing: Framing) -> Result<Self, h2::Error> {
+    async fn send_head(self, head: &MessageHead, framing: Framing) -> Result<Self, h2::Error> {
         let ends_stream = framing == Framing::NoBody;
         match self {
             Self::Request { connection, response_sender } => {
@@ -54,8 +57,8 @@ impl Writer {
     }
 }
 
-impl Sender for Writer {
-    async fn head(&mut self, head: &Head, framing: Framing) {
+impl MessageSender for Http2Writer {
+    async fn head(&mut self, head: &MessageHead, framing: Framing) {
         let state = std::mem::replace(self, Self::Failed);
         *self = state.send_head(head, framing).await.unwrap_or(Self::Failed);
     }
@@ -66,7 +69,7 @@ impl Sender for Writer {
         }
     }
 
-    async fn finish(&mut self, trailers: &[Field]) {
+    async fn finish(&mut self, trailers: &[HeaderField]) {
         let Self::Body(stream) = self else { return };
         if trailers.is_empty() {
             let _ = stream.send_data(Bytes::new(), true);
@@ -82,7 +85,7 @@ impl Sender for Writer {
     }
 }
 
-pub(super) enum Reader {
+pub(super) enum Http2Reader {
     /// The client has yet to send its request.
     Unsent(oneshot::Receiver<ResponseFuture>),
     Response(ResponseFuture),
@@ -91,8 +94,8 @@ pub(super) enum Reader {
     Failed,
 }
 
-impl Reader {
-    async fn response_head(&mut self, mut pending: ResponseFuture) -> Result<Head, Failure> {
+impl Http2Reader {
+    async fn response_head(&mut self, mut pending: ResponseFuture) -> Result<MessageHead, ReceiveFailure> {
         if let Some(interim) = poll_fn(|context| pending.poll_informational(context)).await {
             *self = Self::Response(pending);
             return Ok(from_response(&interim?));
@@ -105,22 +108,22 @@ impl Reader {
     }
 }
 
-impl Receiver for Reader {
-    async fn head(&mut self) -> Result<Head, Failure> {
+impl MessageReceiver for Http2Reader {
+    async fn head(&mut self) -> Result<MessageHead, ReceiveFailure> {
         match std::mem::replace(self, Self::Failed) {
-            Self::Unsent(receiver) => self.response_head(receiver.await.map_err(|_| Failure::Closed)?).await,
+            Self::Unsent(receiver) => self.response_head(receiver.await.map_err(|_| ReceiveFailure::Closed)?).await,
             Self::Response(pending) => self.response_head(pending).await,
             Self::Request(request) => {
                 let head = from_request(&request);
                 *self = Self::Body(request.into_body());
                 Ok(head)
             }
-            Self::Body(_) | Self::Failed => Err(Failure::Closed),
+            Self::Body(_) | Self::Failed => Err(ReceiveFailure::Closed),
         }
     }
 
-    async fn next(&mut self) -> Result<BodyChunk, Failure> {
-        let Self::Body(stream) = self else { return Err(Failure::Closed) };
+    async fn next(&mut self) -> Result<BodyChunk, ReceiveFailure> {
+        let Self::Body(stream) = self else { return Err(ReceiveFailure::Closed) };
         if let Some(data) = stream.data().await.transpose()? {
             stream.flow_control().release_capacity(data.len())?;
             return Ok(BodyChunk::Data(data));
@@ -131,13 +134,13 @@ impl Receiver for Reader {
     }
 }
 
-impl From<h2::Error> for Failure {
+impl From<h2::Error> for ReceiveFailure {
     fn from(error: h2::Error) -> Self {
         error.reason().map_or(Self::Closed, Self::Reset)
     }
 }
 
-fn to_request(head: &Head) -> Request<()> {
+fn to_request(head: &MessageHead) -> Request<()> {
     let (method, target) = head.line.split_once(' ').unwrap();
     let mut headers = to_headers(&head.fields);
     let host = headers.remove("host").unwrap();
@@ -148,13 +151,13 @@ fn to_request(head: &Head) -> Request<()> {
     request
 }
 
-fn to_response(head: &Head) -> Response<()> {
+fn to_response(head: &MessageHead) -> Response<()> {
     let mut response = Response::builder().status(head.status().unwrap()).body(()).unwrap();
     *response.headers_mut() = to_headers(&head.fields);
     response
 }
 
-fn to_headers(fields: &[Field]) -> HeaderMap {
+fn to_headers(fields: &[HeaderField]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for field in fields.iter().filter(|field| !field.is("connection")) {
         headers.append(HeaderName::try_from(&field.name).unwrap(), HeaderValue::from_bytes(&field.value).unwrap());
@@ -162,19 +165,19 @@ fn to_headers(fields: &[Field]) -> HeaderMap {
     headers
 }
 
-fn from_request(request: &Request<RecvStream>) -> Head {
+fn from_request(request: &Request<RecvStream>) -> MessageHead {
     let line = format!("{} {}", request.method(), request.uri().path_and_query().unwrap());
-    let mut head = Head { line, fields: from_headers(request.headers()) };
+    let mut head = MessageHead { line, fields: from_headers(request.headers()) };
     if let Some(authority) = request.uri().authority() {
         head.add("host", authority.as_str());
     }
     head
 }
 
-fn from_response<B>(response: &Response<B>) -> Head {
-    Head { line: response.status().as_str().to_owned(), fields: from_headers(response.headers()) }
+fn from_response<B>(response: &Response<B>) -> MessageHead {
+    MessageHead { line: response.status().as_str().to_owned(), fields: from_headers(response.headers()) }
 }
 
-fn from_headers(headers: &HeaderMap) -> Vec<Field> {
-    headers.iter().map(|(name, value)| Field::new(name.as_str(), value)).collect()
+fn from_headers(headers: &HeaderMap) -> Vec<HeaderField> {
+    headers.iter().map(|(name, value)| HeaderField::new(name.as_str(), value)).collect()
 }

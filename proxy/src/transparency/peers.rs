@@ -6,42 +6,42 @@ use std::time::Duration;
 use tokio::sync::RwLock;
 use tokio::time::{Instant, timeout};
 
-use super::script::{Body, Course, Exchange, Framing, Head, Message};
-use super::transcript::{Received, Transcript};
-use super::transport::{BodyChunk, Failure, Receiver, Sender};
+use super::script::{ExchangeScenario, Framing, MessageHead, ScriptedBody, ScriptedExchange, ScriptedMessage};
+use super::transcript::{RecordedMessage, Transcript};
+use super::transport::{BodyChunk, MessageReceiver, MessageSender, ReceiveFailure};
 use crate::testing::{sleep_secs, until_idle};
 
 /// Longer than all pauses of an exchange together.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Both ends of an exchange, with the transcript that they write together.
-pub(super) struct Peers {
-    pub(super) exchange: Exchange,
+pub(super) struct ExchangePeers {
+    pub(super) exchange: ScriptedExchange,
     pub(super) transcript: RefCell<Transcript>,
     started: Cell<Instant>,
     /// Locked for reading while the server plays its part.
     serving: RwLock<()>,
 }
 
-impl Peers {
-    pub(super) fn new(exchange: Exchange) -> Self {
+impl ExchangePeers {
+    pub(super) fn new(exchange: ScriptedExchange) -> Self {
         Self { exchange, transcript: RefCell::default(), started: Cell::new(Instant::now()), serving: RwLock::new(()) }
     }
 
-    pub(super) async fn play_client(&self, sender: &mut impl Sender, receiver: &mut impl Receiver) {
+    pub(super) async fn play_client(&self, sender: &mut impl MessageSender, receiver: &mut impl MessageReceiver) {
         let request = &self.exchange.request;
         pause(request.pause_secs).await;
         self.started.set(Instant::now());
         sender.head(&request.head, request.body.framing).await;
 
         match self.exchange.scenario {
-            Course::CutRequest | Course::FireAndForget => send_body(sender, &request.body).await,
-            Course::HalfClose => {
+            ExchangeScenario::CutRequest | ExchangeScenario::FireAndForget => send_body(sender, &request.body).await,
+            ExchangeScenario::HalfClose => {
                 send_body(sender, &request.body).await;
                 sender.close().await;
                 self.receive_response(receiver).await;
             }
-            Course::ExpectAccepted | Course::ExpectRefused => {
+            ExchangeScenario::ExpectAccepted | ExchangeScenario::ExpectRefused => {
                 let response = self.receive_head_with(receiver, |status| status == 100 || status >= 200).await;
                 if response.head.status() == Some(100) {
                     self.transcript.borrow_mut().interim.push(response);
@@ -50,52 +50,57 @@ impl Peers {
                     self.receive_response_body(receiver, response).await;
                 }
             }
-            Course::Upgrade => {
+            ExchangeScenario::Upgrade => {
                 let response = self.receive_head_with(receiver, |status| status == 101 || status >= 200).await;
                 receiver.switch_protocols();
                 tokio::join!(send_body(sender, &request.body), self.receive_response_body(receiver, response));
             }
-            Course::Plain
-            | Course::SlowReaders { .. }
-            | Course::ExpectIgnored
-            | Course::Duplex
-            | Course::EarlyResponse
-            | Course::CutResponse => {
+            ExchangeScenario::Plain
+            | ExchangeScenario::SlowReaders { .. }
+            | ExchangeScenario::ExpectIgnored
+            | ExchangeScenario::Duplex
+            | ExchangeScenario::EarlyResponse
+            | ExchangeScenario::CutResponse => {
                 tokio::join!(send_body(sender, &request.body), self.receive_response(receiver));
             }
         }
     }
 
     /// Plays the server's part, from the moment at which it has read the request's head.
-    pub(super) async fn play_server(&self, head: Head, sender: &mut impl Sender, receiver: &mut impl Receiver) {
+    pub(super) async fn play_server(
+        &self,
+        head: MessageHead,
+        sender: &mut impl MessageSender,
+        receiver: &mut impl MessageReceiver,
+    ) {
         let _serving = self.serving.read().await;
-        let Exchange { scenario, interim, response, .. } = &self.exchange;
+        let ScriptedExchange { scenario, interim, response, .. } = &self.exchange;
         let mut request = self.note_head(Ok(head));
 
         for head in interim {
             sender.head(head, Framing::NoBody).await;
         }
-        if *scenario == Course::ExpectAccepted {
+        if *scenario == ExchangeScenario::ExpectAccepted {
             pause(response.pause_secs).await;
-            sender.head(&Head::new("100 Continue"), Framing::NoBody).await;
+            sender.head(&MessageHead::new("100 Continue"), Framing::NoBody).await;
         }
-        if *scenario == Course::Upgrade {
+        if *scenario == ExchangeScenario::Upgrade {
             receiver.switch_protocols();
         }
 
         match scenario {
-            Course::ExpectRefused | Course::EarlyResponse => send_response(sender, response).await,
-            Course::Duplex | Course::Upgrade => {
+            ExchangeScenario::ExpectRefused | ExchangeScenario::EarlyResponse => send_response(sender, response).await,
+            ExchangeScenario::Duplex | ExchangeScenario::Upgrade => {
                 tokio::join!(send_response(sender, response), self.receive_body(receiver, &mut request));
             }
-            Course::CutRequest => self.receive_body(receiver, &mut request).await,
-            Course::Plain
-            | Course::SlowReaders { .. }
-            | Course::ExpectAccepted
-            | Course::ExpectIgnored
-            | Course::CutResponse
-            | Course::HalfClose
-            | Course::FireAndForget => {
+            ExchangeScenario::CutRequest => self.receive_body(receiver, &mut request).await,
+            ExchangeScenario::Plain
+            | ExchangeScenario::SlowReaders { .. }
+            | ExchangeScenario::ExpectAccepted
+            | ExchangeScenario::ExpectIgnored
+            | ExchangeScenario::CutResponse
+            | ExchangeScenario::HalfClose
+            | ExchangeScenario::FireAndForget => {
                 self.receive_body(receiver, &mut request).await;
                 send_response(sender, response).await;
             }
@@ -109,13 +114,17 @@ impl Peers {
         drop(self.serving.write().await);
     }
 
-    async fn receive_response(&self, receiver: &mut impl Receiver) {
+    async fn receive_response(&self, receiver: &mut impl MessageReceiver) {
         let response = self.receive_head_with(receiver, |status| status >= 200).await;
         self.receive_response_body(receiver, response).await;
     }
 
     /// Waits for a response with an awaited status, and notes those before it as interim.
-    async fn receive_head_with(&self, receiver: &mut impl Receiver, is_awaited: fn(u16) -> bool) -> Received {
+    async fn receive_head_with(
+        &self,
+        receiver: &mut impl MessageReceiver,
+        is_awaited: fn(u16) -> bool,
+    ) -> RecordedMessage {
         loop {
             let response = self.note_head(with_timeout(receiver.head()).await);
             if response.head.status().is_none_or(is_awaited) {
@@ -125,15 +134,15 @@ impl Peers {
         }
     }
 
-    async fn receive_response_body(&self, receiver: &mut impl Receiver, mut response: Received) {
+    async fn receive_response_body(&self, receiver: &mut impl MessageReceiver, mut response: RecordedMessage) {
         if response.failure.is_none() {
             self.receive_body(receiver, &mut response).await;
         }
         self.transcript.borrow_mut().response = Some(response);
     }
 
-    async fn receive_body(&self, receiver: &mut impl Receiver, message: &mut Received) {
-        if let Course::SlowReaders { pause_secs } = self.exchange.scenario {
+    async fn receive_body(&self, receiver: &mut impl MessageReceiver, message: &mut RecordedMessage) {
+        if let ExchangeScenario::SlowReaders { pause_secs } = self.exchange.scenario {
             pause(pause_secs).await;
         }
 
@@ -154,11 +163,15 @@ impl Peers {
         message.end_secs = self.elapsed_secs();
     }
 
-    fn note_head(&self, head: Result<Head, Failure>) -> Received {
-        let now = Received { head_secs: self.elapsed_secs(), end_secs: self.elapsed_secs(), ..Received::default() };
+    fn note_head(&self, head: Result<MessageHead, ReceiveFailure>) -> RecordedMessage {
+        let now = RecordedMessage {
+            head_secs: self.elapsed_secs(),
+            end_secs: self.elapsed_secs(),
+            ..RecordedMessage::default()
+        };
         match head {
-            Ok(head) => Received { head, ..now },
-            Err(failure) => Received { failure: Some(failure), ..now },
+            Ok(head) => RecordedMessage { head, ..now },
+            Err(failure) => RecordedMessage { failure: Some(failure), ..now },
         }
     }
 
@@ -167,13 +180,13 @@ impl Peers {
     }
 }
 
-async fn send_response(sender: &mut impl Sender, response: &Message) {
+async fn send_response(sender: &mut impl MessageSender, response: &ScriptedMessage) {
     pause(response.pause_secs).await;
     sender.head(&response.head, response.body.framing).await;
     send_body(sender, &response.body).await;
 }
 
-async fn send_body(sender: &mut impl Sender, body: &Body) {
+async fn send_body(sender: &mut impl MessageSender, body: &ScriptedBody) {
     let sending = async {
         let mut content = body.content();
         for part in &body.parts {
@@ -199,6 +212,6 @@ async fn pause(seconds: u64) {
     }
 }
 
-async fn with_timeout<T>(receiving: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    timeout(EXCHANGE_TIMEOUT, receiving).await.unwrap_or(Err(Failure::Stalled))
+async fn with_timeout<T>(receiving: impl Future<Output = Result<T, ReceiveFailure>>) -> Result<T, ReceiveFailure> {
+    timeout(EXCHANGE_TIMEOUT, receiving).await.unwrap_or(Err(ReceiveFailure::Stalled))
 }

@@ -16,17 +16,17 @@ static CONTENT: LazyLock<Bytes> = LazyLock::new(|| {
 });
 
 #[derive(Debug, Clone)]
-pub(super) struct Exchange {
-    pub(super) scenario: Course,
-    pub(super) request: Message,
+pub(super) struct ScriptedExchange {
+    pub(super) scenario: ExchangeScenario,
+    pub(super) request: ScriptedMessage,
     /// Responses with 102 or 103, which the server sends at once.
-    pub(super) interim: Vec<Head>,
-    pub(super) response: Message,
+    pub(super) interim: Vec<MessageHead>,
+    pub(super) response: ScriptedMessage,
 }
 
 /// The order of events in an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Course {
+pub(super) enum ExchangeScenario {
     /// The server reads the whole request, and then responds.
     Plain,
     /// The same, but each end pauses before it reads a body.
@@ -54,31 +54,31 @@ pub(super) enum Course {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Message {
+pub(super) struct ScriptedMessage {
     /// The pause before the head.
     pub(super) pause_secs: u64,
-    pub(super) head: Head,
-    pub(super) body: Body,
+    pub(super) head: MessageHead,
+    pub(super) body: ScriptedBody,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct MessageHead {
     /// The first line without the version, such as `GET /` or `200 OK`.
     pub(super) line: String,
-    pub(super) fields: Vec<Field>,
+    pub(super) fields: Vec<HeaderField>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Field {
+pub(super) struct HeaderField {
     pub(super) name: String,
     pub(super) value: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Body {
+pub(super) struct ScriptedBody {
     pub(super) framing: Framing,
-    pub(super) parts: Vec<Part>,
-    pub(super) trailers: Vec<Field>,
+    pub(super) parts: Vec<BodyPart>,
+    pub(super) trailers: Vec<HeaderField>,
     /// Whether the sender breaks off after the last part.
     pub(super) is_cut: bool,
 }
@@ -95,24 +95,24 @@ pub(super) enum Framing {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Part {
+pub(super) struct BodyPart {
     /// The pause before it.
     pub(super) pause_secs: u64,
     pub(super) length: usize,
 }
 
-impl Exchange {
+impl ScriptedExchange {
     /// The simplest first exchange of a script.
     pub(super) fn get() -> Self {
-        let mut request = Head::new("GET /");
+        let mut request = MessageHead::new("GET /");
         request.add("Host", "web");
         request.add(INDEX_HEADER, "0");
 
         Self {
-            scenario: Course::Plain,
-            request: Message { head: request, ..Message::default() },
+            scenario: ExchangeScenario::Plain,
+            request: ScriptedMessage { head: request, ..ScriptedMessage::default() },
             interim: Vec::new(),
-            response: Message { head: Head::new("204 No Content"), ..Message::default() },
+            response: ScriptedMessage { head: MessageHead::new("204 No Content"), ..ScriptedMessage::default() },
         }
     }
 
@@ -120,17 +120,17 @@ impl Exchange {
     pub(super) fn keeps_connection(&self) -> bool {
         let ends_in_order = matches!(
             self.scenario,
-            Course::Plain
-                | Course::SlowReaders { .. }
-                | Course::ExpectAccepted
-                | Course::ExpectIgnored
-                | Course::Duplex
+            ExchangeScenario::Plain
+                | ExchangeScenario::SlowReaders { .. }
+                | ExchangeScenario::ExpectAccepted
+                | ExchangeScenario::ExpectIgnored
+                | ExchangeScenario::Duplex
         );
         ends_in_order && self.response.body.framing != Framing::UntilClose
     }
 }
 
-impl Head {
+impl MessageHead {
     pub(super) fn new(line: &str) -> Self {
         Self { line: line.to_owned(), fields: Vec::new() }
     }
@@ -149,7 +149,7 @@ impl Head {
     }
 
     pub(super) fn add(&mut self, name: &str, value: impl AsRef<[u8]>) {
-        self.fields.push(Field::new(name, value));
+        self.fields.push(HeaderField::new(name, value));
     }
 
     pub(super) fn remove(&mut self, name: &str) {
@@ -179,7 +179,7 @@ impl Head {
     }
 }
 
-impl Field {
+impl HeaderField {
     pub(super) fn new(name: &str, value: impl AsRef<[u8]>) -> Self {
         Self { name: name.to_owned(), value: value.as_ref().to_vec() }
     }
@@ -189,7 +189,7 @@ impl Field {
     }
 }
 
-impl Body {
+impl ScriptedBody {
     pub(super) fn length(&self) -> usize {
         self.parts.iter().map(|part| part.length).sum()
     }
@@ -200,19 +200,19 @@ impl Body {
 }
 
 /// Shortens a long value.
-impl fmt::Debug for Field {
+impl fmt::Debug for HeaderField {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {:.40}", self.name, self.value.escape_ascii().to_string())
     }
 }
 
-impl fmt::Display for Field {
+impl fmt::Display for HeaderField {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {}", self.name, self.value.escape_ascii())
     }
 }
 
-impl fmt::Display for Exchange {
+impl fmt::Display for ScriptedExchange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(formatter, "{:?}\n  > {}", self.scenario, self.request)?;
         for head in &self.interim {
@@ -222,7 +222,7 @@ impl fmt::Display for Exchange {
     }
 }
 
-impl fmt::Display for Message {
+impl fmt::Display for ScriptedMessage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { pause_secs, head, body } = self;
         let fields = format!("{:?}", head.fields);

@@ -6,9 +6,9 @@ use overlay_wire::policy::{Action, RequestCheck};
 use crate::testing::{Backend, CLIENT, Kind, Proxy, Wire, serve};
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Setup {
+pub(super) struct TestSetup {
     pub(super) mode: TestMode,
-    pub(super) protocols: Protocols,
+    pub(super) protocols: HttpVersions,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) enum TestMode {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocols {
+pub(super) enum HttpVersions {
     Http1,
     Http2,
     /// The client speaks HTTP/2 and the instance HTTP/1.1. The direct connection uses HTTP/2.
@@ -38,24 +38,24 @@ impl TestMode {
 }
 
 /// A running proxy with one instance.
-pub(super) struct Deployment {
+pub(super) struct TestDeployment {
     mode: TestMode,
     proxy: Proxy,
     pub(super) backend: Backend,
 }
 
-impl Deployment {
+impl TestDeployment {
     /// Starts the proxy, with further keys of its rule in TOML.
-    pub(super) fn start(setup: Setup, keys: &str) -> Self {
+    pub(super) fn start(setup: TestSetup, keys: &str) -> Self {
         let kind = match setup.mode {
             TestMode::Site => Kind::Site,
             TestMode::Gateway => Kind::Gateway,
             TestMode::Mesh | TestMode::Audit => Kind::Mesh,
         };
         let protocol = match setup.protocols {
-            Protocols::Http2 if kind != Kind::Mesh => "protocol = 'http2'",
-            Protocols::Http2ToHttp1 => "protocol = 'http1'",
-            Protocols::Http1 | Protocols::Http2 => "",
+            HttpVersions::Http2 if kind != Kind::Mesh => "protocol = 'http2'",
+            HttpVersions::Http2ToHttp1 => "protocol = 'http1'",
+            HttpVersions::Http1 | HttpVersions::Http2 => "",
         };
 
         let (proxy, backend) = serve(kind, &format!("{protocol}\n{keys}"));

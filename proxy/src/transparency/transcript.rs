@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use ring::digest::{SHA256, digest};
 
-use super::script::{Field, Head};
-use super::transport::Failure;
+use super::script::{HeaderField, MessageHead};
+use super::transport::ReceiveFailure;
 
 /// The most lines that a diff shows of each transcript.
 const MAX_DIFF_LINES: usize = 8;
@@ -16,25 +16,25 @@ const MAX_DIFF_LINES: usize = 8;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Transcript {
     /// There is only one, unless the proxy has lost or repeated it.
-    pub(super) requests: Vec<Received>,
-    pub(super) interim: Vec<Received>,
-    pub(super) response: Option<Received>,
+    pub(super) requests: Vec<RecordedMessage>,
+    pub(super) interim: Vec<RecordedMessage>,
+    pub(super) response: Option<RecordedMessage>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Received {
-    pub(super) head: Head,
+pub(super) struct RecordedMessage {
+    pub(super) head: MessageHead,
     pub(super) head_secs: u64,
     pub(super) body: Vec<u8>,
     /// The number of the body's bytes that arrived in each second.
     pub(super) arrivals: BTreeMap<u64, usize>,
-    pub(super) trailers: Vec<Field>,
-    pub(super) failure: Option<Failure>,
+    pub(super) trailers: Vec<HeaderField>,
+    pub(super) failure: Option<ReceiveFailure>,
     pub(super) end_secs: u64,
 }
 
 impl Transcript {
-    pub(super) fn messages(&mut self) -> impl Iterator<Item = &mut Received> {
+    pub(super) fn messages(&mut self) -> impl Iterator<Item = &mut RecordedMessage> {
         self.requests.iter_mut().chain(&mut self.interim).chain(&mut self.response)
     }
 
@@ -63,7 +63,7 @@ impl Transcript {
     }
 }
 
-impl Received {
+impl RecordedMessage {
     fn lines(&self, label: &str) -> Vec<String> {
         let mut lines = vec![self.head.line.clone(), format!("head after {} s", self.head_secs)];
         lines.push(match self.failure {
@@ -71,7 +71,7 @@ impl Received {
             None => format!("end after {} s", self.end_secs),
         });
 
-        lines.extend(self.head.fields.iter().map(Field::to_string));
+        lines.extend(self.head.fields.iter().map(HeaderField::to_string));
         lines.extend(self.arrivals.iter().map(|(second, length)| format!("{length} bytes after {second} s")));
         if !self.body.is_empty() {
             lines.push(format!("body with digest {:02x?}", &digest(&SHA256, &self.body).as_ref()[..4]));

@@ -8,8 +8,8 @@ use overlay_routes::Reason;
 use overlay_routes::balance::InstanceHealth;
 use parking_lot::Mutex;
 
-use super::connections::Connections;
-use super::pool::{Instance, Member, Pool, find_restarting, prefer_untried};
+use super::connections::ConnectionPool;
+use super::pool::{InstancePool, PoolMember, UpstreamInstance, find_restarting, prefer_untried};
 
 #[derive(Debug)]
 pub(crate) struct ClientPool {
@@ -23,7 +23,7 @@ pub(crate) struct ClientPool {
 pub(super) struct ClientUpstream {
     /// The address through which they are opened.
     pub(super) ticket: IpAddr,
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionPool,
     /// The failed attempts to connect. A rule may refuse this client alone, so they do not count for others.
     pub(super) reachability: InstanceHealth,
 }
@@ -42,29 +42,34 @@ impl ClientPool {
         });
     }
 
-    pub(super) fn upstream(&self, instance: &Instance) -> Arc<ClientUpstream> {
+    pub(super) fn upstream(&self, instance: &UpstreamInstance) -> Arc<ClientUpstream> {
         let mut upstreams = self.upstreams.lock();
         let upstream = upstreams.entry(instance.address).or_insert_with(|| {
             Arc::new(ClientUpstream {
                 ticket: self.ticket,
-                connections: Connections::default(),
+                connections: ConnectionPool::default(),
                 reachability: InstanceHealth::default(),
             })
         });
         Arc::clone(upstream)
     }
 
-    /// Like [`Pool::choose`], among the instances of the client's address family that accept its connections.
-    pub(super) fn choose(&self, pool: &Pool, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
+    /// Like [`InstancePool::choose`], among the instances of the client's address family that accept its connections.
+    pub(super) fn choose(
+        &self,
+        pool: &InstancePool,
+        tried: &[SocketAddr],
+        now_ms: u64,
+    ) -> Result<Arc<UpstreamInstance>, Reason> {
         let members = pool.members.load();
         let upstreams = self.upstreams.lock();
-        let has_family = |member: &Member| member.instance.address.is_ipv4() == self.ticket.is_ipv4();
-        let outage = |member: &Member| {
+        let has_family = |member: &PoolMember| member.instance.address.is_ipv4() == self.ticket.is_ipv4();
+        let outage = |member: &PoolMember| {
             let health = &upstreams.get(&member.instance.address)?.reachability;
             health.is_unreachable(now_ms).then_some(health)
         };
 
-        let is_usable = |member: &Member| has_family(member) && outage(member).is_none();
+        let is_usable = |member: &PoolMember| has_family(member) && outage(member).is_none();
         if let Some(instance) = prefer_untried(&members, is_usable, tried, now_ms) {
             return Ok(instance);
         }

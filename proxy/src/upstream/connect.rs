@@ -19,8 +19,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::loopback;
 use crate::socket::Socket;
-use crate::stream::Stream;
-use crate::tls::{Failure, Peer};
+use crate::stream::MaybeTlsStream;
+use crate::tls::{TlsFailure, TlsPeer};
 use crate::{digest, tls};
 
 /// The wait for a connection: long enough for two lost packets, and short enough to try another instance.
@@ -45,14 +45,14 @@ impl From<io::Error> for ConnectError {
 
 /// The addresses of a client's connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ends {
+pub(crate) struct SocketAddresses {
     pub(crate) client: SocketAddr,
     pub(crate) server: SocketAddr,
 }
 
 /// The protocol and the TLS settings with which a rule speaks to its instances.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Transport {
+pub(crate) struct UpstreamTransport {
     /// Equal for transports that can share connections of one protocol.
     pub(super) id: u64,
     pub(crate) protocol: UpstreamProtocol,
@@ -65,7 +65,7 @@ pub(crate) struct Transport {
 
 #[derive(Debug)]
 struct TlsSettings {
-    peer: Peer,
+    peer: TlsPeer,
     server_name: ServerName<'static>,
     http1: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
@@ -73,25 +73,25 @@ struct TlsSettings {
 
 /// The TLS settings of a Gateway's backends by their hashes, so that rules share them.
 #[derive(Debug, Default)]
-pub(crate) struct Transports(HashMap<u64, Transport>);
+pub(crate) struct TransportCache(HashMap<u64, UpstreamTransport>);
 
-impl Transports {
-    pub(crate) fn to(&mut self, backend: &RouteBackend) -> anyhow::Result<Transport> {
-        let plain = Transport { protocol: backend.protocol, ..Transport::default() };
+impl TransportCache {
+    pub(crate) fn to(&mut self, backend: &RouteBackend) -> anyhow::Result<UpstreamTransport> {
+        let plain = UpstreamTransport { protocol: backend.protocol, ..UpstreamTransport::default() };
         let Some(backend_tls) = &backend.tls else { return Ok(plain) };
 
         let id = digest::short(&[&serde_json::to_string(backend_tls)?]);
         if let Some(known) = self.0.get(&id) {
-            return Ok(Transport { protocol: backend.protocol, ..known.clone() });
+            return Ok(UpstreamTransport { protocol: backend.protocol, ..known.clone() });
         }
 
         let settings = TlsSettings {
-            peer: Peer::KubernetesBackend,
+            peer: TlsPeer::KubernetesBackend,
             server_name: server_name(backend_tls.server_name.as_deref())?,
             http1: tls::for_backend(backend_tls, tls::HTTP1)?,
             http2: tls::for_backend(backend_tls, tls::HTTP2)?,
         };
-        let transport = Transport { id, tls: Some(Arc::new(settings)), ..plain };
+        let transport = UpstreamTransport { id, tls: Some(Arc::new(settings)), ..plain };
         self.0.insert(id, transport.clone());
         Ok(transport)
     }
@@ -102,15 +102,15 @@ impl Transports {
     }
 }
 
-impl Transport {
+impl UpstreamTransport {
     /// The transport to a rule's services.
     pub(crate) fn of(rule: &Rule) -> anyhow::Result<Self> {
         let Some(backend_tls) = rule.tls.as_deref() else { return Ok(Self::plain(rule)) };
-        Self::plain(rule).with_tls(Peer::Instance, backend_tls.server_name(), Some(backend_tls))
+        Self::plain(rule).with_tls(TlsPeer::Instance, backend_tls.server_name(), Some(backend_tls))
     }
 
     /// The transport to one of its URLs. The scheme says whether it has TLS, and the rule's `tls` how that is checked.
-    pub(crate) fn to_url(rule: &Rule, url: &BackendUrl, peer: Peer) -> anyhow::Result<Self> {
+    pub(crate) fn to_url(rule: &Rule, url: &BackendUrl, peer: TlsPeer) -> anyhow::Result<Self> {
         let plain = Self::plain_to_url(rule);
         if !url.is_secure {
             return Ok(plain);
@@ -130,7 +130,7 @@ impl Transport {
         Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() }
     }
 
-    fn with_tls(self, peer: Peer, name: Option<&str>, backend_tls: Option<&BackendTls>) -> anyhow::Result<Self> {
+    fn with_tls(self, peer: TlsPeer, name: Option<&str>, backend_tls: Option<&BackendTls>) -> anyhow::Result<Self> {
         let config = |protocol| match backend_tls {
             Some(backend_tls) if !backend_tls.verify => Ok(tls::for_any_server(protocol)),
             _ => tls::for_servers(backend_tls.and_then(|backend_tls| backend_tls.ca.as_ref()), protocol),
@@ -153,8 +153,8 @@ impl Transport {
     /// Explains an instance's refusal of the proxy's certificate. In TLS 1.3, that arrives after the handshake.
     pub(super) fn explain_late_refusal(&self, error: &io::Error) -> Option<String> {
         let peer = self.tls.as_ref()?.peer;
-        let failure = tls::Failure::of_server(error);
-        (failure == tls::Failure::CertificateRequired).then(|| failure.explain(peer))
+        let failure = tls::TlsFailure::of_server(error);
+        (failure == tls::TlsFailure::CertificateRequired).then(|| failure.explain(peer))
     }
 
     /// Opens a connection on which nothing of a request has been sent.
@@ -162,8 +162,8 @@ impl Transport {
         &self,
         address: SocketAddr,
         protocol: UpstreamProtocol,
-        addresses: Ends,
-    ) -> Result<Stream, ConnectError> {
+        addresses: SocketAddresses,
+    ) -> Result<MaybeTlsStream, ConnectError> {
         let mut socket = if self.is_to_url && address.ip().is_loopback() {
             timeout(CONNECT_TIMEOUT, loopback::connect(address)).await.map_err(io::Error::from)??
         } else {
@@ -174,11 +174,11 @@ impl Transport {
             socket.write_all(&header).await?;
         }
 
-        let Some(tls) = &self.tls else { return Ok(Stream::Plain(socket, Bytes::new())) };
+        let Some(tls) = &self.tls else { return Ok(MaybeTlsStream::Plain(socket, Bytes::new())) };
         let config = if protocol == UpstreamProtocol::Http2 { &tls.http2 } else { &tls.http1 };
         secure(socket, config, tls.server_name.clone()).await.map_err(|error| {
             tracing::debug!(%address, %error, "the TLS handshake with an instance has failed");
-            ConnectError { reason: Reason::BackendTls, cause: Failure::of_server(&error).explain(tls.peer) }
+            ConnectError { reason: Reason::BackendTls, cause: TlsFailure::of_server(&error).explain(tls.peer) }
         })
     }
 }
@@ -199,7 +199,7 @@ pub(crate) async fn secure(
     socket: Socket,
     config: &Arc<ClientConfig>,
     name: ServerName<'static>,
-) -> io::Result<Stream> {
+) -> io::Result<MaybeTlsStream> {
     let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::clone(config)).connect(name, socket)).await??;
-    Ok(Stream::Tls(Box::new(stream.into())))
+    Ok(MaybeTlsStream::Tls(Box::new(stream.into())))
 }

@@ -16,10 +16,10 @@ const HTTP1_FRESH_MS: u64 = 400;
 const HTTP2_IDLE_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionPool {
     /// The newest comes last and is used first.
-    idle: Mutex<Vec<Idle>>,
-    multiplexed: Mutex<Vec<Multiplexed>>,
+    idle: Mutex<Vec<IdleConnection>>,
+    multiplexed: Mutex<Vec<MultiplexedConnection>>,
     /// Locked while a connection of HTTP/2 is opened, so that a burst of requests opens one.
     pub(super) opening: tokio::sync::Mutex<()>,
     /// Whether they carry one client's login, and so stay for as long as the server lets them.
@@ -28,14 +28,14 @@ pub(crate) struct Connections {
 
 /// The idle connections that a request can use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reuse {
+pub(super) enum ReusePolicy {
     /// It can be sent again if the server closes at that moment.
     Any,
     OnlyFresh,
 }
 
 #[derive(Debug)]
-pub(super) struct Idle {
+pub(super) struct IdleConnection {
     pub(super) connection: Http1Connection,
     pub(super) last_use: LastUse,
 }
@@ -48,13 +48,13 @@ pub(super) struct LastUse {
 }
 
 #[derive(Debug)]
-struct Multiplexed {
+struct MultiplexedConnection {
     transport_id: u64,
     connection: Arc<Http2Connection>,
     used_ms: u64,
 }
 
-impl Connections {
+impl ConnectionPool {
     pub(super) fn private() -> Self {
         Self { is_private: true, ..Self::default() }
     }
@@ -64,7 +64,13 @@ impl Connections {
     }
 
     /// Takes the newest connection. One that is too old is closed, because a new one will take its place.
-    pub(super) fn take_idle(&self, transport_id: u64, name_case: NameCase, reuse: Reuse, now_ms: u64) -> Option<Idle> {
+    pub(super) fn take_idle(
+        &self,
+        transport_id: u64,
+        name_case: NameCase,
+        reuse: ReusePolicy,
+        now_ms: u64,
+    ) -> Option<IdleConnection> {
         let mut all = self.idle.lock();
         // Nobody sweeps private connections.
         if self.is_private {
@@ -78,13 +84,13 @@ impl Connections {
         })?;
         let newest = all.remove(index);
         let is_usable = match reuse {
-            Reuse::Any => !newest.has_expired(now_ms),
-            Reuse::OnlyFresh => newest.is_fresh(now_ms),
+            ReusePolicy::Any => !newest.has_expired(now_ms),
+            ReusePolicy::OnlyFresh => newest.is_fresh(now_ms),
         };
         (is_usable || self.is_private).then_some(newest)
     }
 
-    pub(super) fn add_idle(&self, idle: Idle) {
+    pub(super) fn add_idle(&self, idle: IdleConnection) {
         if idle.connection.is_open() {
             self.idle.lock().push(idle);
         }
@@ -105,7 +111,7 @@ impl Connections {
     /// Adds a connection of HTTP/2, and takes its first stream.
     pub(super) fn add_multiplexed(&self, transport_id: u64, connection: Http2Connection) -> Arc<Http2Connection> {
         let connection = Arc::new(connection);
-        self.multiplexed.lock().push(Multiplexed {
+        self.multiplexed.lock().push(MultiplexedConnection {
             transport_id,
             connection: Arc::clone(&connection),
             used_ms: now_ms(),
@@ -125,7 +131,7 @@ impl Connections {
     }
 }
 
-impl Idle {
+impl IdleConnection {
     pub(super) fn is_fresh(&self, now_ms: u64) -> bool {
         now_ms < self.last_use.responded_ms + HTTP1_FRESH_MS
     }
@@ -135,7 +141,7 @@ impl Idle {
     }
 }
 
-impl Multiplexed {
+impl MultiplexedConnection {
     fn in_flight(&self) -> usize {
         Arc::strong_count(&self.connection) - 1
     }

@@ -13,48 +13,48 @@ use overlay_wire::service::Span;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::drain_limits::Ending;
-use super::lease::Lease;
-use super::pool::Instance;
-use super::task::Task;
+use super::drain_limits::DrainLimits;
+use super::lease::InstanceLease;
+use super::pool::UpstreamInstance;
+use super::task::OwnedTask;
 use super::upload::Upload;
-use crate::clients::Direction;
-use crate::protocol::{BodyError, Inbound, InstanceEnded, Requester};
+use crate::clients::BodyDirection;
+use crate::protocol::{BodyError, InboundBody, InstanceEnded, Requester};
 
 /// The longest pause of an upload whose response has ended, outside the mesh.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 
-pub(crate) struct Download {
-    source: Inbound,
-    lease: Lease,
+pub(crate) struct DownloadBody {
+    source: InboundBody,
+    lease: InstanceLease,
     upload: Option<Upload>,
     requester: Option<Arc<Requester>>,
     idle_timeout: Duration,
     drain_timeout: Option<Duration>,
     /// Set once the instance has ended.
-    drain_limits: Option<Ending>,
+    drain_limits: Option<DrainLimits>,
     /// Made only if the body has to wait, which a short one does not.
-    silence_timer: Option<Box<Watch>>,
+    silence_timer: Option<Box<SilenceTimer>>,
 }
 
-struct Watch {
+struct SilenceTimer {
     timer: Pin<Box<Sleep>>,
     /// The wait for the instance's end; `None` after it.
     instance_end: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     silent_since: Option<Instant>,
 }
 
-impl Download {
+impl DownloadBody {
     /// It is boxed, because a response is moved many times.
     pub(super) fn new(
-        mut source: Inbound,
-        lease: Lease,
+        mut source: InboundBody,
+        lease: InstanceLease,
         upload: Option<Upload>,
         requester: Option<&Arc<Requester>>,
         rule: &Rule,
     ) -> Box<Self> {
         if let Some(requester) = requester {
-            source.charge_to(&requester.permit, Direction::Download);
+            source.charge_to(&requester.permit, BodyDirection::Download);
         }
         Box::new(Self {
             source,
@@ -68,7 +68,7 @@ impl Download {
         })
     }
 
-    pub(crate) fn instance(&self) -> &Arc<Instance> {
+    pub(crate) fn instance(&self) -> &Arc<UpstreamInstance> {
         &self.lease.instance
     }
 
@@ -79,7 +79,7 @@ impl Download {
         }
 
         let silence_timer =
-            self.silence_timer.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
+            self.silence_timer.get_or_insert_with(|| SilenceTimer::new(&self.lease.instance, self.idle_timeout));
         // This only has the task woken at the end.
         silence_timer.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
 
@@ -100,12 +100,12 @@ impl Download {
     /// Returns the time at which it is cut, if its instance has ended.
     fn cut_time(&mut self, active: Instant) -> Option<Instant> {
         let instance = Some(&self.lease.instance).filter(|instance| instance.ended.is_raised())?;
-        Some(self.drain_limits.get_or_insert_with(|| Ending::new(instance, self.drain_timeout)).deadline(active))
+        Some(self.drain_limits.get_or_insert_with(|| DrainLimits::new(instance, self.drain_timeout)).deadline(active))
     }
 }
 
-impl Watch {
-    fn new(instance: &Arc<Instance>, idle_timeout: Duration) -> Box<Self> {
+impl SilenceTimer {
+    fn new(instance: &Arc<UpstreamInstance>, idle_timeout: Duration) -> Box<Self> {
         let instance = Arc::clone(instance);
         Box::new(Self {
             timer: Box::pin(sleep(idle_timeout)),
@@ -122,7 +122,7 @@ impl Watch {
     }
 }
 
-impl Body for Download {
+impl Body for DownloadBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -156,7 +156,7 @@ impl Body for Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for DownloadBody {
     fn drop(&mut self) {
         if !self.source.is_end_stream() {
             return;
@@ -177,7 +177,7 @@ impl Drop for Download {
 }
 
 /// Lets an upload go on after the response, for an instance that responds first and reads later.
-async fn finish_upload(sending: Task, upload: Upload, requester: Arc<Requester>, max_pause: Duration) {
+async fn finish_upload(sending: OwnedTask, upload: Upload, requester: Arc<Requester>, max_pause: Duration) {
     let stalled = async {
         while upload.progress().last_read.elapsed() < max_pause {
             sleep_until(upload.progress().last_read + max_pause).await;

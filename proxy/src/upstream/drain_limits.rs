@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::pool::Instance;
+use super::pool::UpstreamInstance;
 
 /// The longest silence of an instance that may still be running. Event streams and WebSockets usually send a heartbeat every 15 to 30 s.
 const RUNNING_SILENCE: Duration = Duration::from_secs(35);
@@ -16,15 +16,15 @@ const DEAD_SILENCE: Duration = Duration::from_millis(250);
 
 /// The limits that apply from an instance's end on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ending {
+pub(crate) struct DrainLimits {
     began: Instant,
     silence: Duration,
     drain_timeout: Option<Duration>,
 }
 
-impl Ending {
+impl DrainLimits {
     /// Begins now.
-    pub(crate) fn new(instance: &Instance, drain_timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(instance: &UpstreamInstance, drain_timeout: Option<Duration>) -> Self {
         let silence = if instance.may_be_running.load(Relaxed) { RUNNING_SILENCE } else { DEAD_SILENCE };
         Self { began: Instant::now(), silence, drain_timeout }
     }

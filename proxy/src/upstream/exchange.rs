@@ -14,28 +14,28 @@ use hyper::http::request::Parts;
 use overlay_routes::{Reason, Rule};
 use tokio::time::{Instant, sleep};
 
-use self::failure::{AttemptResult, Failure};
-use self::retry::Retries;
+use self::failure::{AttemptFailure, AttemptResult};
+use self::retry::RetryState;
 use super::client_pool::ClientPool;
-use super::connect::{Ends, Transport};
-use super::connections::Reuse;
-use super::download::Download;
+use super::connect::{SocketAddresses, UpstreamTransport};
+use super::connections::ReusePolicy;
+use super::download::DownloadBody;
 use super::failures::printable;
-use super::lease::Lease;
-use super::logins::Session;
-use super::pool::{Instance, Pool};
-use super::upload::Content;
+use super::lease::InstanceLease;
+use super::logins::LoginSession;
+use super::pool::{InstancePool, UpstreamInstance};
+use super::upload::RequestContent;
 use crate::clock::ms_at;
 use crate::protocol::Requester;
 
 /// A request to a service.
 #[derive(Debug)]
-pub(crate) struct Call<'a> {
-    pub(crate) pool: &'a Arc<Pool>,
-    pub(crate) transport: &'a Transport,
+pub(crate) struct UpstreamCall<'a> {
+    pub(crate) pool: &'a Arc<InstancePool>,
+    pub(crate) transport: &'a UpstreamTransport,
     pub(crate) rule: &'a Rule,
     pub(crate) head: &'a Parts,
-    pub(crate) content: &'a Content,
+    pub(crate) content: &'a RequestContent,
     pub(crate) downstream: Downstream<'a>,
     /// Whether the request may turn its connection into a tunnel.
     pub(crate) is_tunnel: bool,
@@ -45,17 +45,17 @@ pub(crate) struct Call<'a> {
 /// The client for which a call is made.
 #[derive(Debug)]
 pub(crate) struct Downstream<'a> {
-    pub(crate) addresses: Ends,
+    pub(crate) addresses: SocketAddresses,
     /// Its own connections, if it cannot use the shared ones.
     pub(crate) client_pool: Option<&'a ClientPool>,
-    pub(crate) session: Session<'a>,
+    pub(crate) session: LoginSession<'a>,
 }
 
 /// The attempts that a call has made.
 #[derive(Debug, Default)]
-pub(crate) struct Attempts {
+pub(crate) struct AttemptSummary {
     /// The instance to try first; afterwards the one that was tried last.
-    pub(crate) instance: Option<Arc<Instance>>,
+    pub(crate) instance: Option<Arc<UpstreamInstance>>,
     pub(crate) count: u8,
     pub(crate) ejections: u8,
     /// The cause of the last failure.
@@ -65,20 +65,20 @@ pub(crate) struct Attempts {
 }
 
 /// One attempt of a call.
-struct Attempt<'a> {
-    call: &'a Call<'a>,
+struct CallAttempt<'a> {
+    call: &'a UpstreamCall<'a>,
     requester: Option<&'a Arc<Requester>>,
     began: Instant,
-    reuse: Reuse,
+    reuse: ReusePolicy,
     /// Set as soon as the instance may have received any of the request.
     is_sent: AtomicBool,
     /// The cause of its failure, for people.
     cause: OnceLock<String>,
 }
 
-impl Attempt<'_> {
+impl CallAttempt<'_> {
     /// Notes the cause of a failure, and returns the failure.
-    fn fail(&self, failure: Failure, cause: impl ToString) -> Failure {
+    fn fail(&self, failure: AttemptFailure, cause: impl ToString) -> AttemptFailure {
         let _ = self.cause.set(cause.to_string());
         failure
     }
@@ -89,12 +89,12 @@ impl Attempt<'_> {
     }
 
     /// Passes the result on to the request's record and to the instance's.
-    fn report(self, result: &AttemptResult, instance: &Instance, attempts: &mut Attempts) {
+    fn report(self, result: &AttemptResult, instance: &UpstreamInstance, attempts: &mut AttemptSummary) {
         let transport_id = self.call.transport.settings_id();
         let Err(failure) = *result else { return instance.failures.note_response(transport_id) };
 
         attempts.cause = self.cause.into_inner().as_deref().map(printable);
-        attempts.reset = if let Failure::Reset(code) = failure { Some(code) } else { None };
+        attempts.reset = if let AttemptFailure::Reset(code) = failure { Some(code) } else { None };
         if failure::outcome(result).is_some() {
             let cause = attempts.cause.as_deref().unwrap_or(failure.reason().meaning());
             instance.failures.note(transport_id, failure.reason(), cause);
@@ -102,9 +102,9 @@ impl Attempt<'_> {
     }
 }
 
-impl Call<'_> {
+impl UpstreamCall<'_> {
     /// Makes a call of the proxy's own.
-    pub(crate) async fn exchange(&self, attempts: &mut Attempts) -> Result<Response<Box<Download>>, Reason> {
+    pub(crate) async fn exchange(&self, attempts: &mut AttemptSummary) -> Result<Response<Box<DownloadBody>>, Reason> {
         self.exchange_for(None, attempts).await
     }
 
@@ -112,13 +112,13 @@ impl Call<'_> {
     pub(crate) async fn exchange_for(
         &self,
         requester: Option<&Arc<Requester>>,
-        attempts: &mut Attempts,
-    ) -> Result<Response<Box<Download>>, Reason> {
+        attempts: &mut AttemptSummary,
+    ) -> Result<Response<Box<DownloadBody>>, Reason> {
         self.pool.budget.earn();
 
         let mut instance = self.first_instance(attempts.instance.take())?;
         let mut began = Instant::now();
-        let mut retries = Retries::default();
+        let mut retries = RetryState::default();
 
         loop {
             attempts.count += 1;
@@ -129,7 +129,7 @@ impl Call<'_> {
                 let mut lease = self.lease(instance);
                 let reuse = retries.reuse(self, attempts.count);
                 let attempt =
-                    Attempt { call: self, requester, began, reuse, is_sent: false.into(), cause: OnceLock::new() };
+                    CallAttempt { call: self, requester, began, reuse, is_sent: false.into(), cause: OnceLock::new() };
                 let result = attempt::run(&attempt, &mut lease).await;
 
                 attempt.report(&result, &lease.instance, attempts);
@@ -138,9 +138,9 @@ impl Call<'_> {
                 }
 
                 let Some(retry) = retries.next(self, lease.instance.address, &result, attempts.count) else {
-                    let response = result.map_err(Failure::reason)?;
+                    let response = result.map_err(AttemptFailure::reason)?;
                     let upload = self.content.upload().cloned();
-                    return Ok(response.map(|body| Download::new(body, lease, upload, requester, self.rule)));
+                    return Ok(response.map(|body| DownloadBody::new(body, lease, upload, requester, self.rule)));
                 };
                 retry
             };
@@ -161,7 +161,7 @@ impl Call<'_> {
         self.transport.protocol.is_http2_for(self.head.version) && !self.is_tunnel
     }
 
-    fn first_instance(&self, preferred: Option<Arc<Instance>>) -> Result<Arc<Instance>, Reason> {
+    fn first_instance(&self, preferred: Option<Arc<UpstreamInstance>>) -> Result<Arc<UpstreamInstance>, Reason> {
         let now_ms = ms_at(self.started);
         match self.downstream.session.instance(self.pool, now_ms).or(preferred) {
             Some(instance) => Ok(instance),
@@ -169,16 +169,16 @@ impl Call<'_> {
         }
     }
 
-    fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
+    fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<UpstreamInstance>, Reason> {
         match self.downstream.client_pool {
             Some(client_pool) => client_pool.choose(self.pool, tried, now_ms),
             None => self.pool.choose(tried, now_ms),
         }
     }
 
-    fn lease(&self, instance: Arc<Instance>) -> Lease {
+    fn lease(&self, instance: Arc<UpstreamInstance>) -> InstanceLease {
         let private = self.downstream.session.connections(&instance, &self.head.headers);
-        Lease::new(self.pool, instance, self.downstream.client_pool, private)
+        InstanceLease::new(self.pool, instance, self.downstream.client_pool, private)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
 
-use super::connect::Transport;
+use super::connect::UpstreamTransport;
 use crate::clock::now_ms;
 
 /// The failures in a row that count as lasting, where one alone may be an accident.
@@ -25,16 +25,16 @@ const MAX_STREAKS: usize = 16;
 const MAX_CAUSE_BYTES: usize = 400;
 
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub(crate) struct InstanceFailures {
     /// Whether there is any streak. It spares ordinary requests the lock.
     has_streaks: AtomicBool,
-    streaks: Mutex<Vec<Streak>>,
+    streaks: Mutex<Vec<FailureStreak>>,
     restarting_until_ms: AtomicU64,
 }
 
 /// Failures for one reason, without a response in between.
 #[derive(Debug, Clone)]
-pub(crate) struct Streak {
+pub(crate) struct FailureStreak {
     pub(crate) transport_id: u64,
     pub(crate) reason: Reason,
     /// The latest cause, short and safe to print.
@@ -43,7 +43,7 @@ pub(crate) struct Streak {
     last_ms: u64,
 }
 
-impl Transport {
+impl UpstreamTransport {
     /// The id under which its failures are noted. It stands for its TLS settings, its protocol and its PROXY header.
     pub(crate) fn settings_id(&self) -> u64 {
         self.id ^ ((self.protocol as u64) << 1) ^ u64::from(self.sends_proxy_header)
@@ -55,8 +55,8 @@ impl Transport {
     }
 }
 
-impl Failures {
-    /// Notes an attempt that has failed through the instance. `transport_id` is a [`Transport::settings_id`].
+impl InstanceFailures {
+    /// Notes an attempt that has failed through the instance. `transport_id` is a [`UpstreamTransport::settings_id`].
     pub(crate) fn note(&self, transport_id: u64, reason: Reason, cause: &str) {
         let now_ms = now_ms();
         let mut streaks = self.streaks.lock();
@@ -72,7 +72,7 @@ impl Failures {
         if streaks.len() == MAX_STREAKS {
             streaks.remove(0);
         }
-        streaks.push(Streak { transport_id, reason, cause: printable(cause), count: 1, last_ms: now_ms });
+        streaks.push(FailureStreak { transport_id, reason, cause: printable(cause), count: 1, last_ms: now_ms });
         self.has_streaks.store(true, Relaxed);
 
         if reason == Reason::ConnectTimeout {
@@ -97,7 +97,7 @@ impl Failures {
     }
 
     /// Forgets old failures, and returns those that are worth reporting.
-    pub(crate) fn lasting(&self, now_ms: u64) -> Vec<Streak> {
+    pub(crate) fn lasting(&self, now_ms: u64) -> Vec<FailureStreak> {
         if !self.has_streaks.load(Relaxed) {
             return Vec::new();
         }
@@ -110,7 +110,7 @@ impl Failures {
     }
 }
 
-impl Streak {
+impl FailureStreak {
     /// Whether the instance has accepted no connection.
     pub(crate) fn is_unreachable(&self) -> bool {
         matches!(self.reason, Reason::ConnectFailed | Reason::ConnectTimeout)
@@ -165,7 +165,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_fail_together_count_once() {
-        let failures = Failures::default();
+        let failures = InstanceFailures::default();
         for _ in 0..100 {
             failures.note(0, Reason::BackendClosed, "reset");
         }

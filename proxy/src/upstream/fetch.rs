@@ -17,9 +17,9 @@ use tokio::time::timeout;
 
 use super::connect;
 use super::http1::{Http1Connection, NameCase};
-use super::upload::Payload;
+use super::upload::AttemptPayload;
 use crate::socket::Socket;
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 use crate::tls;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,26 +29,26 @@ const USER_AGENT: &str = concat!("overlay-proxy/", env!("CARGO_PKG_VERSION"));
 
 /// A client that has the daemon at this socket look names up. Without one it uses the system's resolver.
 #[derive(Debug)]
-pub(crate) struct Fetcher(pub(crate) Option<PathBuf>);
+pub(crate) struct HttpFetcher(pub(crate) Option<PathBuf>);
 
 /// The servers that may answer a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Trust {
+pub(crate) struct FetchTrust {
     /// With TLS, the authorities in DER; those of the system if absent.
     authorities: Option<Vec<Vec<u8>>>,
     /// Without it, the hosts whose containers count; any if absent.
     hosts: Option<Vec<String>>,
 }
 
-impl Trust {
+impl FetchTrust {
     pub(crate) fn new(ca: Option<&CertificateList>, hosts: Option<&[String]>) -> Self {
         Self { authorities: ca.map(|ca| ca.0.clone()), hosts: hosts.map(<[_]>::to_vec) }
     }
 }
 
-impl Fetcher {
+impl HttpFetcher {
     /// Gets a document. Redirects are followed, but never from HTTPS to plain HTTP.
-    pub(crate) async fn get(&self, mut url: Uri, trust: &Trust) -> Result<Bytes> {
+    pub(crate) async fn get(&self, mut url: Uri, trust: &FetchTrust) -> Result<Bytes> {
         for _ in 0..=MAX_REDIRECTS {
             let response = self.fetch(Request::get(&url).body(Bytes::new())?, trust).await?;
             if response.status().is_redirection()
@@ -65,7 +65,7 @@ impl Fetcher {
     }
 
     /// Sends one request on a connection of its own.
-    pub(crate) async fn fetch(&self, request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
+    pub(crate) async fn fetch(&self, request: Request<Bytes>, trust: &FetchTrust) -> Result<Response<Bytes>> {
         let authority = request.uri().authority().context("the URL has no host")?.clone();
         let result = timeout(TIMEOUT, self.exchange(request, trust))
             .await
@@ -73,7 +73,7 @@ impl Fetcher {
         result.map_err(|error| anyhow!("{authority}: {error:#}"))
     }
 
-    async fn exchange(&self, mut request: Request<Bytes>, trust: &Trust) -> Result<Response<Bytes>> {
+    async fn exchange(&self, mut request: Request<Bytes>, trust: &FetchTrust) -> Result<Response<Bytes>> {
         let uri = std::mem::take(request.uri_mut());
         let stream = self.open(&uri, trust).await?;
 
@@ -82,17 +82,17 @@ impl Fetcher {
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
 
         let mut connection = Http1Connection::open(stream, NameCase::Lower).await?;
-        let request = connection.prepare(request.map(Payload::Whole));
+        let request = connection.prepare(request.map(AttemptPayload::Whole));
         let (head, body) = connection.sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map_err(|error| anyhow!("{error}"))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 
-    async fn open(&self, uri: &Uri, trust: &Trust) -> Result<Stream> {
+    async fn open(&self, uri: &Uri, trust: &FetchTrust) -> Result<MaybeTlsStream> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
         if uri.scheme_str() != Some("https") {
             let addresses = self.locate(host, uri.port_u16().unwrap_or(80), trust.hosts.clone()).await?;
-            return Ok(Stream::Plain(dial_any(addresses).await?, Bytes::new()));
+            return Ok(MaybeTlsStream::Plain(dial_any(addresses).await?, Bytes::new()));
         }
 
         // The certificate identifies the server, so it may run on any host.
@@ -101,7 +101,7 @@ impl Fetcher {
         let ca = trust.authorities.clone().map(CertificateList);
         let config = tls::for_servers(ca.as_ref(), tls::HTTP1)?;
         let secured = connect::secure(socket, &config, host.to_owned().try_into()?).await;
-        secured.map_err(|error| anyhow!(tls::Failure::of_server(&error).explain(tls::Peer::OutsideServer)))
+        secured.map_err(|error| anyhow!(tls::TlsFailure::of_server(&error).explain(tls::TlsPeer::OutsideServer)))
     }
 
     async fn locate(&self, host: &str, port: u16, trusted: Option<Vec<String>>) -> Result<Vec<SocketAddr>> {

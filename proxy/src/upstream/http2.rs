@@ -11,8 +11,8 @@ use tokio::task::JoinHandle;
 
 use super::MAX_HEAD_BYTES;
 use crate::protocol::http2::SEND_BUFFER_BYTES;
-use crate::protocol::{Consumption, Window};
-use crate::stream::Stream;
+use crate::protocol::{ReceiveWindow, WindowConsumption};
+use crate::stream::MaybeTlsStream;
 
 /// The most requests on one connection, unless the instance allows fewer.
 const MAX_STREAMS: usize = 100;
@@ -23,16 +23,16 @@ const FRAMING_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) struct Http2Connection {
     pub(super) sender: SendRequest<Bytes>,
-    pub(super) consumption: Arc<Consumption>,
+    pub(super) consumption: Arc<WindowConsumption>,
     task: JoinHandle<()>,
 }
 
 impl Http2Connection {
     /// Returns once the instance has said how many streams it takes.
-    pub(super) async fn open(stream: Stream) -> Result<Self, h2::Error> {
+    pub(super) async fn open(stream: MaybeTlsStream) -> Result<Self, h2::Error> {
         let (sender, mut connection) = Builder::new()
-            .initial_window_size(Window::INITIAL_BYTES)
-            .initial_connection_window_size(Window::CONNECTION_BYTES)
+            .initial_window_size(ReceiveWindow::INITIAL_BYTES)
+            .initial_connection_window_size(ReceiveWindow::CONNECTION_BYTES)
             .initial_max_send_streams(0)
             .data_frame_budget(FRAMING_BYTES)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
@@ -48,7 +48,7 @@ impl Http2Connection {
         });
         settings.await?;
 
-        let window = Window::new(connection.ping_pong());
+        let window = ReceiveWindow::new(connection.ping_pong());
         let consumption = Arc::clone(&window.consumption);
         Ok(Self { sender, consumption, task: tokio::spawn(drive(connection, window)) })
     }
@@ -62,7 +62,7 @@ impl Http2Connection {
     }
 }
 
-async fn drive(mut connection: Connection<Stream>, mut window: Window) {
+async fn drive(mut connection: Connection<MaybeTlsStream>, mut window: ReceiveWindow) {
     let driving = poll_fn(|context| {
         window.adjust(context, |bytes| connection.set_initial_window_size(bytes));
         Pin::new(&mut connection).poll(context)

@@ -8,11 +8,11 @@ use std::time::Duration;
 use overlay_routes::balance::{AttemptOutcome, InstanceHealth};
 
 use super::client_pool::{ClientPool, ClientUpstream};
-use super::connections::{Connections, Idle, LastUse};
+use super::connections::{ConnectionPool, IdleConnection, LastUse};
 use super::http1::Http1Connection;
 use super::http2::Http2Connection;
-use super::pool::{Instance, Pool};
-use super::task::Task;
+use super::pool::{InstancePool, UpstreamInstance};
+use super::task::OwnedTask;
 
 /// The longest silence of an instance that knows that the client has closed. The client has most likely left.
 pub(super) const CLOSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -20,28 +20,28 @@ pub(super) const CLOSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const CLOSED_CLIENT_TIMEOUT_HTTP2: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Lease {
-    pool: Arc<Pool>,
-    pub(super) instance: Arc<Instance>,
+pub(super) struct InstanceLease {
+    pool: Arc<InstancePool>,
+    pub(super) instance: Arc<UpstreamInstance>,
     /// In the mesh, the client's own connections.
     client: Option<Arc<ClientUpstream>>,
     /// The connections that carry the client's login.
-    private: Option<Arc<Connections>>,
+    private: Option<Arc<ConnectionPool>>,
     pub(super) http1: Option<Http1Connection>,
     /// Set if that connection may serve another request.
     pub(super) last_use: Option<LastUse>,
     /// Its place on a connection of HTTP/2.
     pub(super) http2: Option<Arc<Http2Connection>>,
     /// The task that sends the rest of its body there.
-    pub(super) upload: Option<Task>,
+    pub(super) upload: Option<OwnedTask>,
 }
 
-impl Lease {
+impl InstanceLease {
     pub(super) fn new(
-        pool: &Arc<Pool>,
-        instance: Arc<Instance>,
+        pool: &Arc<InstancePool>,
+        instance: Arc<UpstreamInstance>,
         client_pool: Option<&ClientPool>,
-        private: Option<Arc<Connections>>,
+        private: Option<Arc<ConnectionPool>>,
     ) -> Self {
         pool.in_flight.fetch_add(1, Relaxed);
         instance.health.in_flight.fetch_add(1, Relaxed);
@@ -72,7 +72,7 @@ impl Lease {
     }
 
     /// The connections that this request may use.
-    pub(super) fn connections(&self) -> &Connections {
+    pub(super) fn connections(&self) -> &ConnectionPool {
         let shared = self.client.as_ref().map_or(&self.instance.connections, |client| &client.connections);
         self.private.as_deref().unwrap_or(shared)
     }
@@ -114,12 +114,12 @@ impl Lease {
         if let Some(last_use) = self.last_use
             && let Some(connection) = self.http1.take_if(|connection| connection.control.blocked_since_ms().is_none())
         {
-            self.connections().add_idle(Idle { connection, last_use });
+            self.connections().add_idle(IdleConnection { connection, last_use });
         }
     }
 
     /// Takes the task that may still be sending the request.
-    pub(super) fn take_unfinished_task(&mut self) -> Option<Task> {
+    pub(super) fn take_unfinished_task(&mut self) -> Option<OwnedTask> {
         let task = self.http1.take().map(Http1Connection::into_task).or(self.upload.take());
         task.filter(|task| !task.is_finished())
     }
@@ -132,7 +132,7 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for InstanceLease {
     fn drop(&mut self) {
         self.pool.in_flight.fetch_sub(1, Relaxed);
         self.instance.health.in_flight.fetch_sub(1, Relaxed);

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use hyper::header::{self, HeaderMap};
 use parking_lot::Mutex;
 
-use super::connections::Connections;
-use super::pool::{Instance, Pool};
+use super::connections::ConnectionPool;
+use super::pool::{InstancePool, UpstreamInstance};
 
 /// The beginnings of the names of such schemes. `Nego` covers `Negotiate` and `Nego2`.
 const SCHEMES: [&[u8]; 3] = [b"ntlm", b"nego", b"kerberos"];
@@ -19,37 +19,41 @@ const MAX_LOGINS: usize = 16;
 
 /// The logins of one client connection.
 #[derive(Debug, Default)]
-pub(crate) struct Logins(Mutex<Vec<Login>>);
+pub(crate) struct BoundLogins(Mutex<Vec<BoundLogin>>);
 
 #[derive(Debug)]
-struct Login {
+struct BoundLogin {
     client: IpAddr,
-    instance: Arc<Instance>,
-    connections: Arc<Connections>,
+    instance: Arc<UpstreamInstance>,
+    connections: Arc<ConnectionPool>,
 }
 
 /// One client on a connection. A load balancer in front may send several over the same one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Session<'a> {
-    pub(crate) logins: &'a Logins,
+pub(crate) struct LoginSession<'a> {
+    pub(crate) logins: &'a BoundLogins,
     pub(crate) client: IpAddr,
 }
 
-impl Session<'_> {
+impl LoginSession<'_> {
     /// Whether an instance may know the user of a request that has no credentials.
     pub(crate) fn has_login(self) -> bool {
         !self.logins.0.lock().is_empty()
     }
 
     /// The instance of a pool at which the client has logged in, if it is still usable.
-    pub(crate) fn instance(self, pool: &Pool, now_ms: u64) -> Option<Arc<Instance>> {
+    pub(crate) fn instance(self, pool: &InstancePool, now_ms: u64) -> Option<Arc<UpstreamInstance>> {
         let logins = self.logins.0.lock();
         let mut own = logins.iter().rev().filter(|login| login.client == self.client);
         own.find_map(|login| pool.find(login.instance.token.as_bytes(), now_ms))
     }
 
     /// The client's own connections to an instance, if it has logged in there or does so with this request.
-    pub(super) fn connections(self, instance: &Arc<Instance>, request: &HeaderMap) -> Option<Arc<Connections>> {
+    pub(super) fn connections(
+        self,
+        instance: &Arc<UpstreamInstance>,
+        request: &HeaderMap,
+    ) -> Option<Arc<ConnectionPool>> {
         let mut logins = self.logins.0.lock();
         if let Some(login) =
             logins.iter().find(|login| login.client == self.client && Arc::ptr_eq(&login.instance, instance))
@@ -65,8 +69,8 @@ impl Session<'_> {
         if logins.len() == MAX_LOGINS {
             logins.remove(0);
         }
-        let connections = Arc::new(Connections::private());
-        logins.push(Login {
+        let connections = Arc::new(ConnectionPool::private());
+        logins.push(BoundLogin {
             client: self.client,
             instance: Arc::clone(instance),
             connections: Arc::clone(&connections),

@@ -16,16 +16,16 @@ use tokio::sync::Mutex;
 use crate::socket::Socket;
 
 /// Like the namespace, this connection to the daemon belongs to the whole process. The daemon answers at once, so one is enough.
-static DAEMON: OnceLock<Mutex<Daemon>> = OnceLock::new();
+static DAEMON: OnceLock<Mutex<LoopbackConnector>> = OnceLock::new();
 
-struct Daemon {
+struct LoopbackConnector {
     socket: PathBuf,
     client: Option<ControlClient>,
 }
 
 /// Names the control socket of the daemon that opens the connections.
 pub(crate) fn reach_loopback_through(socket: &Path) {
-    DAEMON.get_or_init(|| Mutex::new(Daemon { socket: socket.to_owned(), client: None }));
+    DAEMON.get_or_init(|| Mutex::new(LoopbackConnector { socket: socket.to_owned(), client: None }));
 }
 
 pub(super) async fn connect(address: SocketAddr) -> io::Result<Socket> {
@@ -42,7 +42,7 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<Socket> {
     }
 }
 
-impl Daemon {
+impl LoopbackConnector {
     fn open(&mut self, address: SocketAddr) -> io::Result<OwnedFd> {
         // The daemon closes an idle connection, so a failure on the old one says nothing.
         if let Some(client) = self.client.take()

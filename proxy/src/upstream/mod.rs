@@ -20,18 +20,18 @@ mod task;
 mod upload;
 
 pub(crate) use client_pool::ClientPool;
-pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
-pub(crate) use download::Download;
-pub(crate) use drain_limits::Ending;
-pub(crate) use exchange::{Attempts, Call, Downstream};
+pub(crate) use connect::{SocketAddresses, TransportCache, UpstreamTransport, dial, secure};
+pub(crate) use download::DownloadBody;
+pub(crate) use drain_limits::DrainLimits;
+pub(crate) use exchange::{AttemptSummary, Downstream, UpstreamCall};
 pub(crate) use failures::printable;
-pub(crate) use fetch::{Fetcher, Trust};
+pub(crate) use fetch::{FetchTrust, HttpFetcher};
 pub(crate) use local_pools::LocalPools;
-pub(crate) use logins::{Logins, Session};
+pub(crate) use logins::{BoundLogins, LoginSession};
 pub(crate) use loopback::reach_loopback_through;
-pub(crate) use pool::{Instance, Member, Pool};
-pub(crate) use spool::{Spool, SpoolFailure};
-pub(crate) use upload::{Content, Upload};
+pub(crate) use pool::{InstancePool, PoolMember, UpstreamInstance};
+pub(crate) use spool::{SpoolFailure, UploadSpool};
+pub(crate) use upload::{RequestContent, Upload};
 
 /// The most bytes of a response's head, and of one read of its body.
 const MAX_HEAD_BYTES: usize = 128 * 1024;

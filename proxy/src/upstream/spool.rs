@@ -21,7 +21,7 @@ use crate::clients::{DISK_BUDGET_BYTES, DiskShare, SPOOL_MEMORY_BYTES};
 use crate::protocol::{BodyError, RequestBody};
 
 #[derive(Debug)]
-pub(crate) struct Spool {
+pub(crate) struct UploadSpool {
     /// The start of the body, if it has outgrown the memory.
     file: Option<Arc<File>>,
     file_bytes: u64,
@@ -49,7 +49,7 @@ impl SpoolFailure {
     }
 }
 
-impl Spool {
+impl UploadSpool {
     /// Reads a body to its end, without its trailers. The client may be silent for `stall_timeout` at a time.
     pub(crate) async fn receive(
         mut body: RequestBody,
@@ -120,7 +120,7 @@ fn unnamed_file() -> io::Result<File> {
     fs::remove_file(path).map(|()| file)
 }
 
-impl Body for Spool {
+impl Body for UploadSpool {
     type Data = Bytes;
     type Error = BodyError;
 

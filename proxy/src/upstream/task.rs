@@ -3,9 +3,9 @@
 use tokio::task::JoinHandle;
 
 #[derive(Debug)]
-pub(super) struct Task(JoinHandle<()>);
+pub(super) struct OwnedTask(JoinHandle<()>);
 
-impl Task {
+impl OwnedTask {
     pub(super) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(tokio::spawn(future))
     }
@@ -19,7 +19,7 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for OwnedTask {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -13,7 +13,7 @@ use overlay_routes::Reason;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::spool::Spool;
+use super::spool::UploadSpool;
 use crate::protocol::{BodyError, RequestBody};
 
 /// The most bytes that are kept for a replay.
@@ -23,14 +23,14 @@ const MAX_REPLAY_CHUNKS: usize = 64;
 
 /// The body of a request to an instance.
 #[derive(Debug, Clone)]
-pub(crate) enum Content {
+pub(crate) enum RequestContent {
     Whole(Bytes),
     Upload(Upload),
 }
 
 /// A body that comes from a client.
 #[derive(Clone)]
-pub(crate) struct Upload(Arc<Mutex<State>>);
+pub(crate) struct Upload(Arc<Mutex<UploadState>>);
 
 impl fmt::Debug for Upload {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,11 +39,11 @@ impl fmt::Debug for Upload {
 }
 
 /// Removes the trailers that could pass for fields which a rule has checked or set.
-type TrailerScreen = Box<dyn Fn(&mut HeaderMap) + Send + Sync>;
+type TrailerFilter = Box<dyn Fn(&mut HeaderMap) + Send + Sync>;
 
-struct State {
-    source: Either<RequestBody, Box<Spool>>,
-    trailer_filter: TrailerScreen,
+struct UploadState {
+    source: Either<RequestBody, Box<UploadSpool>>,
+    trailer_filter: TrailerFilter,
     trailers: Option<HeaderMap>,
     length: Option<u64>,
     max_bytes: u64,
@@ -62,7 +62,7 @@ struct State {
 
 /// How far a body has come.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Progress {
+pub(super) struct UploadProgress {
     /// When a chunk last arrived.
     pub(super) last_read: Instant,
     pub(super) waits_for_client: bool,
@@ -73,21 +73,21 @@ pub(super) struct Progress {
 
 /// The body that one attempt sends.
 #[derive(Debug)]
-pub(crate) enum Payload {
+pub(crate) enum AttemptPayload {
     Whole(Bytes),
-    Reader(Reader),
+    Reader(UploadReader),
 }
 
 /// One attempt's position in an upload.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct UploadReader {
     upload: Upload,
     attempt: u32,
     read_chunks: usize,
     read_bytes: u64,
 }
 
-impl Content {
+impl RequestContent {
     pub(crate) const NONE: Self = Self::Whole(Bytes::new());
 
     pub(crate) fn upload(&self) -> Option<&Upload> {
@@ -110,14 +110,14 @@ impl Content {
     }
 
     /// The body for one attempt. Earlier attempts can read no more.
-    pub(super) fn payload(&self) -> Payload {
+    pub(super) fn payload(&self) -> AttemptPayload {
         match self {
-            Self::Whole(bytes) => Payload::Whole(bytes.clone()),
+            Self::Whole(bytes) => AttemptPayload::Whole(bytes.clone()),
             Self::Upload(upload) => {
                 let mut state = upload.0.lock();
                 state.attempt += 1;
                 state.is_sent = false;
-                Payload::Reader(Reader {
+                AttemptPayload::Reader(UploadReader {
                     upload: upload.clone(),
                     attempt: state.attempt,
                     read_chunks: 0,
@@ -127,29 +127,29 @@ impl Content {
         }
     }
 
-    pub(super) fn progress(&self) -> Option<Progress> {
+    pub(super) fn progress(&self) -> Option<UploadProgress> {
         self.upload().map(Upload::progress)
     }
 }
 
 impl Upload {
-    pub(crate) fn new(source: RequestBody, trailer_filter: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
+    pub(crate) fn new(source: RequestBody, trailer_filter: TrailerFilter, max_bytes: u64, now: Instant) -> Self {
         Self::of(Either::Left(source), trailer_filter, max_bytes, now)
     }
 
     /// A body that has arrived whole, and so has passed its limit and lost its trailers.
-    pub(crate) fn of_spool(spool: Spool) -> Self {
+    pub(crate) fn of_spool(spool: UploadSpool) -> Self {
         Self::of(Either::Right(Box::new(spool)), Box::new(|_| {}), u64::MAX, Instant::now())
     }
 
     fn of(
-        source: Either<RequestBody, Box<Spool>>,
-        trailer_filter: TrailerScreen,
+        source: Either<RequestBody, Box<UploadSpool>>,
+        trailer_filter: TrailerFilter,
         max_bytes: u64,
         now: Instant,
     ) -> Self {
         let length = source.size_hint().exact();
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(UploadState {
             source,
             trailer_filter,
             trailers: None,
@@ -166,13 +166,13 @@ impl Upload {
         })))
     }
 
-    pub(super) fn progress(&self) -> Progress {
-        let State { last_read, waits_for_client, fault, is_sent, ref replay, .. } = *self.0.lock();
-        Progress { last_read, waits_for_client, fault, is_sent, can_replay: replay.is_some() && fault.is_none() }
+    pub(super) fn progress(&self) -> UploadProgress {
+        let UploadState { last_read, waits_for_client, fault, is_sent, ref replay, .. } = *self.0.lock();
+        UploadProgress { last_read, waits_for_client, fault, is_sent, can_replay: replay.is_some() && fault.is_none() }
     }
 }
 
-impl State {
+impl UploadState {
     fn poll_client(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reason>> {
         if self.has_ended {
             return Poll::Ready(Ok(None));
@@ -206,7 +206,7 @@ impl State {
     }
 }
 
-impl Reader {
+impl UploadReader {
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
         let mut state = self.upload.0.lock();
         if state.attempt != self.attempt || state.fault.is_some() {
@@ -238,7 +238,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for UploadReader {
     /// HTTP/1.1 stops reading at the declared length, while a client of HTTP/2 may end its stream in a further frame.
     fn drop(&mut self) {
         let mut state = self.upload.0.lock();
@@ -248,7 +248,7 @@ impl Drop for Reader {
     }
 }
 
-impl Body for Payload {
+impl Body for AttemptPayload {
     type Data = Bytes;
     type Error = BodyError;
 

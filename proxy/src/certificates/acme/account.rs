@@ -6,24 +6,24 @@ use instant_acme::{Account, AccountBuilder, AccountCredentials, NewAccount};
 use overlay_routes::proxy::AcmeSettings;
 use tokio::sync::Mutex;
 
-use super::transport::Transport;
-use crate::certificates::error::{ErrorKind, Extent, OrderError};
+use super::transport::AcmeTransport;
+use crate::certificates::error::{ErrorKind, OrderError, WaitScope};
 use crate::certificates::public_pki;
-use crate::certificates::remote::Remote;
+use crate::certificates::remote::RemoteAccess;
 use crate::clock::unix_ms;
-use crate::storage::Storage;
-use crate::tls::certificate::Bundle;
+use crate::storage::StateDirectory;
+use crate::tls::certificate::PemBundle;
 
 pub(super) struct LazyAccount<R> {
     remote: Arc<R>,
     settings: Arc<AcmeSettings>,
-    storage: Storage,
+    storage: StateDirectory,
     file: String,
-    state: Mutex<State>,
+    state: Mutex<AccountState>,
 }
 
 #[derive(Default)]
-enum State {
+enum AccountState {
     #[default]
     Unknown,
     /// Orders that have queued for the account obey its wait too.
@@ -33,9 +33,9 @@ enum State {
     Ready(Account),
 }
 
-impl<R: Remote> LazyAccount<R> {
-    pub(super) fn new(remote: Arc<R>, settings: Arc<AcmeSettings>, storage: Storage) -> Self {
-        let file = format!("account-{}", Bundle::file_name(&settings.directory.0.to_string()));
+impl<R: RemoteAccess> LazyAccount<R> {
+    pub(super) fn new(remote: Arc<R>, settings: Arc<AcmeSettings>, storage: StateDirectory) -> Self {
+        let file = format!("account-{}", PemBundle::file_name(&settings.directory.0.to_string()));
         Self { remote, settings, storage, file, state: Mutex::default() }
     }
 
@@ -45,18 +45,18 @@ impl<R: Remote> LazyAccount<R> {
 
         loop {
             *state = match &*state {
-                State::Ready(account) => return Ok(account.clone()),
-                State::Unsaved(account, credentials) => {
+                AccountState::Ready(account) => return Ok(account.clone()),
+                AccountState::Unsaved(account, credentials) => {
                     self.save(credentials)?;
-                    State::Ready(account.clone())
+                    AccountState::Ready(account.clone())
                 }
-                State::Refused(error) if error.wait.is_some_and(|wait| unix_ms() < wait.until_ms) => {
+                AccountState::Refused(error) if error.wait.is_some_and(|wait| unix_ms() < wait.until_ms) => {
                     return Err(error.clone());
                 }
-                State::Unknown | State::Refused(_) => match self.open().await.map_err(as_account_error) {
+                AccountState::Unknown | AccountState::Refused(_) => match self.open().await.map_err(as_account_error) {
                     Ok(opened) => opened,
                     Err(error) => {
-                        *state = State::Refused(error.clone());
+                        *state = AccountState::Refused(error.clone());
                         return Err(error);
                     }
                 },
@@ -68,23 +68,23 @@ impl<R: Remote> LazyAccount<R> {
     pub(super) async fn forget(&self, unknown: &Account) {
         let mut state = self.state.lock().await;
 
-        if matches!(&*state, State::Ready(account) if account.id() == unknown.id()) {
+        if matches!(&*state, AccountState::Ready(account) if account.id() == unknown.id()) {
             self.storage.remove(&self.file);
-            *state = State::Unknown;
+            *state = AccountState::Unknown;
         }
     }
 
-    async fn open(&self) -> Result<State, OrderError> {
-        let transport = Transport { remote: Arc::clone(&self.remote), settings: Arc::clone(&self.settings) };
+    async fn open(&self) -> Result<AccountState, OrderError> {
+        let transport = AcmeTransport { remote: Arc::clone(&self.remote), settings: Arc::clone(&self.settings) };
         let builder = Account::builder_with_http(Box::new(transport));
 
         match self.storage.load::<AccountCredentials>(&self.file) {
-            Some(credentials) => Ok(State::Ready(builder.from_credentials(credentials).await?)),
+            Some(credentials) => Ok(AccountState::Ready(builder.from_credentials(credentials).await?)),
             None => self.register(builder).await,
         }
     }
 
-    async fn register(&self, builder: AccountBuilder) -> Result<State, OrderError> {
+    async fn register(&self, builder: AccountBuilder) -> Result<AccountState, OrderError> {
         let contact = self.settings.email.as_ref().map(|email| format!("mailto:{email}"));
         let contact = contact.as_deref();
         let request =
@@ -99,7 +99,7 @@ impl<R: Remote> LazyAccount<R> {
             return Err(OrderError { advice: Some("set the proxy's `acme.email`"), ..error });
         }
         let (account, credentials) = builder.create(&request, directory, binding.as_ref()).await?;
-        Ok(State::Unsaved(account, Box::new(credentials)))
+        Ok(AccountState::Unsaved(account, Box::new(credentials)))
     }
 
     fn save(&self, credentials: &AccountCredentials) -> Result<(), OrderError> {
@@ -111,7 +111,7 @@ impl<R: Remote> LazyAccount<R> {
 /// Without an account no name can be ordered, whatever type the error has.
 fn as_account_error(mut error: OrderError) -> OrderError {
     if let Some(wait) = &mut error.wait {
-        wait.scope = Extent::All;
+        wait.scope = WaitScope::All;
     }
     if error.kind.depends_on_name() {
         error.kind = ErrorKind::Account;

@@ -12,16 +12,16 @@ use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use overlay_control::Timestamp;
 use overlay_routes::proxy::AcmeSettings;
 
-use crate::certificates::error::{ErrorKind, Extent, OrderError, Wait};
+use crate::certificates::error::{ErrorKind, OrderError, RetryAfter, WaitScope};
 use crate::certificates::limits::WEEK_MS;
-use crate::certificates::remote::Remote;
+use crate::certificates::remote::RemoteAccess;
 use crate::clock::unix_ms;
 
 const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 /// Let's Encrypt names a limit only by a link to its manual. These two spare renewals.
-const WIDER_LIMITS: [(&str, Extent); 2] = [
-    ("#new-certificates-per-registered-domain", Extent::NewNamesInDomain),
-    ("#new-orders-per-account", Extent::NewNames),
+const WIDER_LIMITS: [(&str, WaitScope); 2] = [
+    ("#new-certificates-per-registered-domain", WaitScope::NewNamesInDomain),
+    ("#new-orders-per-account", WaitScope::NewNames),
 ];
 
 tokio::task_local! {
@@ -29,12 +29,12 @@ tokio::task_local! {
     pub(super) static NEXT_POLL_MS: Cell<Option<u64>>;
 }
 
-pub(super) struct Transport<R> {
+pub(super) struct AcmeTransport<R> {
     pub(super) remote: Arc<R>,
     pub(super) settings: Arc<AcmeSettings>,
 }
 
-impl<R: Remote> HttpClient for Transport<R> {
+impl<R: RemoteAccess> HttpClient for AcmeTransport<R> {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
@@ -55,7 +55,7 @@ impl<R: Remote> HttpClient for Transport<R> {
 }
 
 async fn send(
-    remote: &impl Remote,
+    remote: &impl RemoteAccess,
     settings: &AcmeSettings,
     request: Request<Bytes>,
 ) -> Result<Response<Bytes>, OrderError> {
@@ -91,7 +91,7 @@ async fn send(
         }
     }
 
-    let wait = until_ms.map(|until_ms| Wait { until_ms, scope: wait_scope(&method, status, &body) });
+    let wait = until_ms.map(|until_ms| RetryAfter { until_ms, scope: wait_scope(&method, status, &body) });
     Err(OrderError { wait, ..refusal(status, problem.as_ref()) })
 }
 
@@ -110,12 +110,12 @@ fn refusal(status: StatusCode, problem: Option<&Problem>) -> OrderError {
     error
 }
 
-fn wait_scope(method: &Method, status: StatusCode, body: &str) -> Extent {
+fn wait_scope(method: &Method, status: StatusCode, body: &str) -> WaitScope {
     // Every order needs the nonces that HEAD asks for.
     if status == StatusCode::SERVICE_UNAVAILABLE || method == Method::HEAD {
-        return Extent::All;
+        return WaitScope::All;
     }
-    WIDER_LIMITS.into_iter().find(|(link, _)| body.contains(link)).map_or(Extent::Name, |(_, wait_scope)| wait_scope)
+    WIDER_LIMITS.into_iter().find(|(link, _)| body.contains(link)).map_or(WaitScope::Name, |(_, wait_scope)| wait_scope)
 }
 
 /// The delay that a response asks for (RFC 9110, section 10.2.3), up to a week.

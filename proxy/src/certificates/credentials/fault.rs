@@ -3,7 +3,7 @@
 use std::io;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Fault {
+pub(crate) enum CredentialsFault {
     #[error("the file is missing")]
     Missing,
     #[error("the file cannot be read: {0}")]
@@ -32,7 +32,7 @@ pub(crate) enum ReadError {
     NoText,
 }
 
-impl Fault {
+impl CredentialsFault {
     pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::Missing => {

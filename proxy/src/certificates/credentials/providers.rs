@@ -11,23 +11,23 @@ use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Uri};
 use zeroize::Zeroizing;
 
-use super::fault::Fault;
+use super::fault::CredentialsFault;
 use super::tsig_key;
-use super::variables::{Value, Variables};
+use super::variables::{EnvValue, EnvVariables};
 
 const CLOUDFLARE_API: &str = "https://api.cloudflare.com/client/v4";
 /// The default of lego, which every plan of Cloudflare accepts.
 const DEFAULT_TTL_S: u32 = 120;
 const MAX_SECONDS: u32 = 3600;
 
-pub(crate) struct Provider {
-    pub(crate) api: Api,
+pub(crate) struct DnsProvider {
+    pub(crate) api: ProviderApi,
     pub(crate) ttl_s: u32,
     pub(crate) propagation_timeout: Option<Duration>,
     pub(crate) follows_cnames: bool,
 }
 
-pub(crate) enum Api {
+pub(crate) enum ProviderApi {
     Cloudflare(Cloudflare),
     Rfc2136(Rfc2136),
     Webhook(Webhook),
@@ -65,15 +65,15 @@ pub(crate) enum WebhookMode {
     Raw,
 }
 
-impl Provider {
-    pub(super) fn new(variables: &Variables) -> Result<Self, Fault> {
+impl DnsProvider {
+    pub(super) fn new(variables: &EnvVariables) -> Result<Self, CredentialsFault> {
         let cloudflare = variables.get("CF_DNS_API_TOKEN").or(variables.get("CF_API_KEY"));
         let (prefix, api) = match (cloudflare, variables.get("RFC2136_NAMESERVER"), variables.get("HTTPREQ_ENDPOINT")) {
-            (Some(_), None, None) => ("CF", Api::Cloudflare(Cloudflare::new(variables)?)),
-            (None, Some(server), None) => ("RFC2136", Api::Rfc2136(Rfc2136::new(server, variables)?)),
-            (None, None, Some(endpoint)) => ("HTTPREQ", Api::Webhook(Webhook::new(endpoint, variables)?)),
-            (None, None, None) => return Err(Fault::NoProvider),
-            _ => return Err(Fault::SeveralProviders),
+            (Some(_), None, None) => ("CF", ProviderApi::Cloudflare(Cloudflare::new(variables)?)),
+            (None, Some(server), None) => ("RFC2136", ProviderApi::Rfc2136(Rfc2136::new(server, variables)?)),
+            (None, None, Some(endpoint)) => ("HTTPREQ", ProviderApi::Webhook(Webhook::new(endpoint, variables)?)),
+            (None, None, None) => return Err(CredentialsFault::NoProvider),
+            _ => return Err(CredentialsFault::SeveralProviders),
         };
 
         let seconds_of = |name: &str| variables.get(&format!("{prefix}_{name}")).map(seconds).transpose();
@@ -87,10 +87,10 @@ impl Provider {
 }
 
 impl Cloudflare {
-    fn new(variables: &Variables) -> Result<Self, Fault> {
+    fn new(variables: &EnvVariables) -> Result<Self, CredentialsFault> {
         let bearer = |token| header("Bearer ", token).map(|value| HeaderMap::from_iter([(AUTHORIZATION, value)]));
 
-        let global_key = || -> Result<HeaderMap, Fault> {
+        let global_key = || -> Result<HeaderMap, CredentialsFault> {
             let mut headers = HeaderMap::new();
             headers.insert("x-auth-email", header("", variables.require("CF_API_EMAIL")?)?);
             headers.insert("x-auth-key", header("", variables.require("CF_API_KEY")?)?);
@@ -111,7 +111,7 @@ impl Cloudflare {
 }
 
 impl Rfc2136 {
-    fn new(server: &Value, variables: &Variables) -> Result<Self, Fault> {
+    fn new(server: &EnvValue, variables: &EnvVariables) -> Result<Self, CredentialsFault> {
         let (host, port) = split_port(server.text()).ok_or(server.fault("write HOST or HOST:PORT"))?;
         refuse_loopback(&host, server)?;
 
@@ -120,7 +120,7 @@ impl Rfc2136 {
 }
 
 impl Webhook {
-    fn new(endpoint: &Value, variables: &Variables) -> Result<Self, Fault> {
+    fn new(endpoint: &EnvValue, variables: &EnvVariables) -> Result<Self, CredentialsFault> {
         let mode = match variables.get("HTTPREQ_MODE") {
             None => WebhookMode::Record,
             Some(mode) if mode.text().eq_ignore_ascii_case("default") => WebhookMode::Record,
@@ -137,7 +137,7 @@ impl Webhook {
     }
 }
 
-fn header(scheme: &str, value: &Value) -> Result<HeaderValue, Fault> {
+fn header(scheme: &str, value: &EnvValue) -> Result<HeaderValue, CredentialsFault> {
     if !value.text().bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(value.fault("the value has a space, a line break or a character outside ASCII"));
     }
@@ -160,7 +160,7 @@ fn split_port(text: &str) -> Option<(String, Option<u16>)> {
     Some((authority.host().trim_matches(['[', ']']).to_owned(), port))
 }
 
-fn reachable_url(value: &Value) -> Result<Uri, Fault> {
+fn reachable_url(value: &EnvValue) -> Result<Uri, CredentialsFault> {
     let url = value.url()?;
     let parts = url.authority().and_then(|authority| split_port(authority.as_str()));
     let (host, _) = parts.ok_or(value.fault("the URL's port is not valid"))?;
@@ -169,21 +169,21 @@ fn reachable_url(value: &Value) -> Result<Uri, Fault> {
     Ok(url)
 }
 
-fn refuse_loopback(host: &str, value: &Value) -> Result<(), Fault> {
+fn refuse_loopback(host: &str, value: &EnvValue) -> Result<(), CredentialsFault> {
     if host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
         return Err(value.fault("the proxy has its own loopback interface; name another address of the server"));
     }
     Ok(())
 }
 
-fn seconds(value: &Value) -> Result<u32, Fault> {
+fn seconds(value: &EnvValue) -> Result<u32, CredentialsFault> {
     match value.text().trim_end_matches('s').parse() {
         Ok(seconds @ 1..=MAX_SECONDS) => Ok(seconds),
         _ => Err(value.fault("write 1 to 3600 seconds")),
     }
 }
 
-fn boolean(value: &Value) -> Result<bool, Fault> {
+fn boolean(value: &EnvValue) -> Result<bool, CredentialsFault> {
     match value.text().to_ascii_lowercase().as_str() {
         "true" | "1" => Ok(true),
         "false" | "0" => Ok(false),

@@ -7,15 +7,15 @@ use super::*;
 
 const TOKEN: &str = "s3cret-Zq8vK1xW7pLm";
 
-fn read_with(contents: impl AsRef<[u8]>, other_file: &str) -> Credentials {
+fn read_with(contents: impl AsRef<[u8]>, other_file: &str) -> AcmeCredentials {
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o750)).unwrap();
     fs::write(directory.path().join(FILE_NAME), contents).unwrap();
     fs::write(directory.path().join("other"), other_file).unwrap();
-    Credentials::read(directory.path())
+    AcmeCredentials::read(directory.path())
 }
 
-fn read(contents: impl AsRef<[u8]>) -> Credentials {
+fn read(contents: impl AsRef<[u8]>) -> AcmeCredentials {
     read_with(contents, &format!("{TOKEN}\r\n"))
 }
 
@@ -26,7 +26,7 @@ fn by_dns() -> AcmeSettings {
 #[test]
 fn forms_of_shells_compose_and_windows_give_the_same_token() {
     let plain = read(format!("CF_DNS_API_TOKEN={TOKEN}"));
-    let Api::Cloudflare(api) = plain.provider().unwrap().api else { panic!("another provider") };
+    let ProviderApi::Cloudflare(api) = plain.provider().unwrap().api else { panic!("another provider") };
     assert_eq!(api.logins[0].records["authorization"], format!("Bearer {TOKEN}"));
 
     for form in [
@@ -76,7 +76,7 @@ fn key_file_of_bind_and_newer_names_are_read() {
     let key_file = "key \"Acme.\" {\n\talgorithm hmac-sha512;\n\tsecret \"//8+AQ==\";\n};\n";
     let credentials = read_with("DNSUPDATE_NAMESERVER=[2001:db8::1]:5353\nDNSUPDATE_TSIG_FILE=other", key_file);
 
-    let Api::Rfc2136(server) = credentials.provider().unwrap().api else { panic!("another provider") };
+    let ProviderApi::Rfc2136(server) = credentials.provider().unwrap().api else { panic!("another provider") };
     assert_eq!((server.host.as_str(), server.port), ("2001:db8::1", 5353));
     assert_eq!(format!("{} {}", server.key.name(), server.key.algorithm()), "acme hmac-sha512");
 }
@@ -92,7 +92,7 @@ fn external_account_needs_no_provider_and_can_be_tied_to_an_authority() {
 
 #[test]
 fn missing_file_matters_only_for_dns() {
-    let credentials = Credentials::read(tempfile::tempdir().unwrap().path());
+    let credentials = AcmeCredentials::read(tempfile::tempdir().unwrap().path());
 
     assert!(credentials.problems(Some(&by_dns()))[0].why.ends_with("acme.env: the file is missing"));
     assert_eq!(credentials.problems(Some(&AcmeSettings::default())), []);
@@ -107,7 +107,7 @@ fn file_is_reported_only_if_everybody_can_reach_and_read_it() {
     for (directory_mode, file_mode, problems) in [(0o755, 0o644, 1), (0o750, 0o644, 0), (0o755, 0o640, 0)] {
         fs::set_permissions(directory.path(), Permissions::from_mode(directory_mode)).unwrap();
         fs::set_permissions(&file, Permissions::from_mode(file_mode)).unwrap();
-        assert_eq!(Credentials::read(directory.path()).problems(Some(&by_dns())).len(), problems);
+        assert_eq!(AcmeCredentials::read(directory.path()).problems(Some(&by_dns())).len(), problems);
     }
 }
 

@@ -2,10 +2,10 @@
 
 use domain::tsig::{Algorithm, Key};
 
-use super::fault::Fault;
-use super::variables::{Value, Variables};
+use super::fault::CredentialsFault;
+use super::variables::{EnvValue, EnvVariables};
 
-pub(super) fn read(variables: &Variables) -> Result<Key, Fault> {
+pub(super) fn read(variables: &EnvVariables) -> Result<Key, CredentialsFault> {
     // This is the text of RFC2136_TSIG_FILE.
     if let Some(file) = variables.get("RFC2136_TSIG") {
         return parse_file(file);
@@ -17,7 +17,7 @@ pub(super) fn read(variables: &Variables) -> Result<Key, Fault> {
 }
 
 /// Parses `key "NAME" { algorithm ALGORITHM; secret "SECRET"; };`.
-fn parse_file(file: &Value) -> Result<Key, Fault> {
+fn parse_file(file: &EnvValue) -> Result<Key, CredentialsFault> {
     let is_separator = |character: char| character.is_whitespace() || "\"{};".contains(character);
     let lines = file.text().lines().map(str::trim).filter(|line| !line.starts_with('#') && !line.starts_with("//"));
     let tokens: Vec<&str> = lines.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect();
@@ -31,7 +31,7 @@ fn parse_file(file: &Value) -> Result<Key, Fault> {
     }
 }
 
-fn build(name: &Value, secret: &Value, algorithm: Option<&Value>) -> Result<Key, Fault> {
+fn build(name: &EnvValue, secret: &EnvValue, algorithm: Option<&EnvValue>) -> Result<Key, CredentialsFault> {
     let algorithm = match algorithm {
         Some(value) => {
             let parsed = value.text().trim_end_matches('.').to_ascii_lowercase().parse();

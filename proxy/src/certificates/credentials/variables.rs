@@ -12,7 +12,7 @@ use overlay_routes::file;
 use overlay_routes::values::Url;
 use zeroize::Zeroizing;
 
-use super::fault::{Fault, ReadError};
+use super::fault::{CredentialsFault, ReadError};
 use crate::digest;
 
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -31,53 +31,61 @@ const SEARCHABLE_BY_OTHERS: u32 = 0o001;
 
 /// The variables that are not empty. `NAME_FILE` has become `NAME`, with that file's text.
 #[derive(Default)]
-pub(super) struct Variables {
-    values: BTreeMap<String, Value>,
+pub(super) struct EnvVariables {
+    values: BTreeMap<String, EnvValue>,
     public_files: BTreeSet<PathBuf>,
 }
 
-pub(super) struct Value {
+pub(super) struct EnvValue {
     text: Zeroizing<String>,
     line: usize,
 }
 
-impl Variables {
-    pub(super) fn read(path: &Path) -> Result<Self, Fault> {
+impl EnvVariables {
+    pub(super) fn read(path: &Path) -> Result<Self, CredentialsFault> {
         let mut variables = Self::default();
         let text = match variables.read_file(path) {
             Ok(text) => text,
-            Err(ReadError::Absent) if !path.is_symlink() => return Err(Fault::Missing),
-            Err(cause) => return Err(Fault::Unreadable(cause)),
+            Err(ReadError::Absent) if !path.is_symlink() => return Err(CredentialsFault::Missing),
+            Err(cause) => return Err(CredentialsFault::Unreadable(cause)),
         };
 
         for (text, line) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
-            let assignment = parse_line(text).map_err(|why| Fault::Line { line, why })?;
+            let assignment = parse_line(text).map_err(|why| CredentialsFault::Line { line, why })?;
             let Some((mut name, mut text)) = assignment else { continue };
 
             if let Some(stem) = name.strip_suffix("_FILE")
                 && !text.is_empty()
             {
                 let contents = variables.read_file(&path.with_file_name(text.as_str()));
-                text = contents.map_err(|cause| Fault::UnreadableValue { line, cause })?.trim().to_owned().into();
+                text = contents
+                    .map_err(|cause| CredentialsFault::UnreadableValue { line, cause })?
+                    .trim()
+                    .to_owned()
+                    .into();
                 name = stem.to_owned();
             }
             if !text.is_empty() {
-                variables.values.insert(name, Value { text, line });
+                variables.values.insert(name, EnvValue { text, line });
             }
         }
         Ok(variables)
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&Value> {
+    pub(super) fn get(&self, name: &str) -> Option<&EnvValue> {
         self.values.get(name)
     }
 
-    pub(super) fn require(&self, name: &'static str) -> Result<&Value, Fault> {
-        self.get(name).ok_or(Fault::Lacks(name))
+    pub(super) fn require(&self, name: &'static str) -> Result<&EnvValue, CredentialsFault> {
+        self.get(name).ok_or(CredentialsFault::Lacks(name))
     }
 
     /// Two variables that only work together.
-    pub(super) fn pair(&self, first: &'static str, second: &'static str) -> Result<Option<(&Value, &Value)>, Fault> {
+    pub(super) fn pair(
+        &self,
+        first: &'static str,
+        second: &'static str,
+    ) -> Result<Option<(&EnvValue, &EnvValue)>, CredentialsFault> {
         if self.get(first).or(self.get(second)).is_none() {
             return Ok(None);
         }
@@ -116,7 +124,7 @@ impl Variables {
     }
 }
 
-impl Value {
+impl EnvValue {
     pub(super) fn text(&self) -> &str {
         &self.text
     }
@@ -126,12 +134,12 @@ impl Value {
         Self { text: text.to_owned().into(), line: self.line }
     }
 
-    pub(super) fn fault(&self, why: &'static str) -> Fault {
-        Fault::Line { line: self.line, why }
+    pub(super) fn fault(&self, why: &'static str) -> CredentialsFault {
+        CredentialsFault::Line { line: self.line, why }
     }
 
     /// Decodes a key in either alphabet of Base64, with or without padding.
-    pub(super) fn base64(&self) -> Result<Zeroizing<Vec<u8>>, Fault> {
+    pub(super) fn base64(&self) -> Result<Zeroizing<Vec<u8>>, CredentialsFault> {
         let digits = self.text.trim_end_matches('=').bytes().map(|digit| match digit {
             b'+' => b'-',
             b'/' => b'_',
@@ -144,7 +152,7 @@ impl Value {
         }
     }
 
-    pub(super) fn url(&self) -> Result<Uri, Fault> {
+    pub(super) fn url(&self) -> Result<Uri, CredentialsFault> {
         match Url::try_from(self.text().to_owned()) {
             Ok(Url(url)) => Ok(url),
             Err(_) => Err(self.fault("write a URL that begins with https:// or http://, without user and password")),

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::error::DnsError;
 use super::http::HttpClient;
 use super::message::{ancestors, parse_name};
-use super::record::{Change, Record};
+use super::record::{ChallengeRecord, RecordChange};
 use crate::certificates::credentials::{Cloudflare, CloudflareLogin};
 
 /// More values than fit a DNS response, so one page has them all.
@@ -31,7 +31,7 @@ const MAX_ZONES: usize = 4096;
 
 /// Cached state that saves requests. It lasts as long as the credentials.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct CloudflareCache {
     /// The ids of zones, by the name of a record.
     zones: BTreeMap<String, String>,
     paused_until: Option<Instant>,
@@ -40,9 +40,9 @@ pub(super) struct Memory {
 pub(super) async fn apply(
     settings: &Cloudflare,
     client: &HttpClient<'_>,
-    cache: &Mutex<Memory>,
-    change: Change,
-    record: &Record,
+    cache: &Mutex<CloudflareCache>,
+    change: RecordChange,
+    record: &ChallengeRecord,
     ttl_s: u32,
 ) -> Result<(), DnsError> {
     let mut first_refusal = None;
@@ -71,17 +71,17 @@ struct CloudflareApi<'a> {
     base_url: &'a Uri,
     login: &'a CloudflareLogin,
     client: &'a HttpClient<'a>,
-    cache: &'a Mutex<Memory>,
+    cache: &'a Mutex<CloudflareCache>,
 }
 
 #[derive(Deserialize)]
-struct Envelope<T> {
+struct CloudflareResponse<T> {
     result: Option<T>,
-    errors: Option<Vec<ApiError>>,
+    errors: Option<Vec<CloudflareError>>,
 }
 
 #[derive(Deserialize)]
-struct ApiError {
+struct CloudflareError {
     code: u64,
     message: String,
 }
@@ -99,7 +99,7 @@ struct ListedRecord {
 }
 
 impl CloudflareApi<'_> {
-    async fn apply(&self, change: Change, record: &Record, ttl_s: u32) -> Result<(), DnsError> {
+    async fn apply(&self, change: RecordChange, record: &ChallengeRecord, ttl_s: u32) -> Result<(), DnsError> {
         let login = &self.login.records;
         let path = format!("zones/{}/dns_records", encode(&self.zone_id(&record.name).await?));
         let value = record.value();
@@ -109,13 +109,13 @@ impl CloudflareApi<'_> {
         existing.retain(|listed| listed.content.trim_matches('"') == value);
 
         match change {
-            Change::Add if existing.is_empty() => {
+            RecordChange::Add if existing.is_empty() => {
                 let body =
                     json!({ "type": "TXT", "name": record.name, "content": format!("\"{value}\""), "ttl": ttl_s });
                 self.call::<IgnoredAny>(Method::POST, &path, login, Some(body)).await?;
             }
-            Change::Add => {}
-            Change::Remove => {
+            RecordChange::Add => {}
+            RecordChange::Remove => {
                 for listed in existing {
                     self.call::<IgnoredAny>(Method::DELETE, &format!("{path}/{}", encode(&listed.id)), login, None)
                         .await?;
@@ -186,14 +186,14 @@ impl CloudflareApi<'_> {
         }
 
         let errors = match serde_json::from_slice(response.body()) {
-            Ok(Envelope { errors: Some(errors), .. }) if !errors.is_empty() => self.describe(&errors),
-            Ok(Envelope { result: Some(result), .. }) if status.is_success() => return Ok(result),
+            Ok(CloudflareResponse { errors: Some(errors), .. }) if !errors.is_empty() => self.describe(&errors),
+            Ok(CloudflareResponse { result: Some(result), .. }) if status.is_success() => return Ok(result),
             _ => "the body is not in the API's format".to_owned(),
         };
         Err(DnsError::Cloudflare { status, errors })
     }
 
-    fn describe(&self, errors: &[ApiError]) -> String {
+    fn describe(&self, errors: &[CloudflareError]) -> String {
         let errors: Vec<String> = errors.iter().map(|error| format!("{} ({})", error.message, error.code)).collect();
         let text: String = errors.join("; ").replace(steers_terminal, " ").chars().take(MAX_ERROR_CHARS).collect();
         self.client.credentials.redact(&text)

@@ -5,12 +5,12 @@ use std::io;
 use domain::base::iana::Rcode;
 use hyper::StatusCode;
 
-use crate::certificates::credentials::{FILE_NAME, Fault};
+use crate::certificates::credentials::{CredentialsFault, FILE_NAME};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DnsError {
     #[error("{FILE_NAME}: {0}")]
-    Credentials(Fault),
+    Credentials(CredentialsFault),
     #[error("the challenge's record cannot be saved to disk: {0}")]
     Journal(io::Error),
     #[error("{0} is too long for the DNS")]
@@ -95,8 +95,8 @@ impl DnsError {
     }
 }
 
-impl From<Fault> for DnsError {
-    fn from(fault: Fault) -> Self {
+impl From<CredentialsFault> for DnsError {
+    fn from(fault: CredentialsFault) -> Self {
         Self::Credentials(fault)
     }
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 use overlay_resolver::client::{self, SERVER_TIMEOUT};
 use tokio::time::timeout;
 
-use super::message::{Message, Response};
+use super::message::{DnsMessage, DnsResponse};
 use crate::upstream::dial;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit without EDNS.
 const MAX_DATAGRAM_BYTES: usize = 512;
 
-pub(super) async fn exchange(server: SocketAddr, request: &Message) -> io::Result<Response> {
+pub(super) async fn exchange(server: SocketAddr, request: &DnsMessage) -> io::Result<DnsResponse> {
     let fits = |response: &[u8]| is_response_to(request, response);
     let bytes = request.as_slice();
     let may_use_udp = bytes.len() <= MAX_DATAGRAM_BYTES;
@@ -29,10 +29,10 @@ pub(super) async fn exchange(server: SocketAddr, request: &Message) -> io::Resul
     } else {
         timeout(TCP_TIMEOUT, async { client::over_stream(dial(server).await?, bytes, fits).await }).await??
     };
-    Message::from_octets(response).map(Response).map_err(io::Error::other)
+    DnsMessage::from_octets(response).map(DnsResponse).map_err(io::Error::other)
 }
 
-fn is_response_to(request: &Message, bytes: &[u8]) -> bool {
+fn is_response_to(request: &DnsMessage, bytes: &[u8]) -> bool {
     let Ok(message) = domain::base::Message::from_slice(bytes) else { return false };
     let header = message.header();
     let counts = message.header_counts();

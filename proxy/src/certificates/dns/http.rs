@@ -6,13 +6,13 @@ use hyper::{HeaderMap, Method, Request, Response, Uri};
 use serde_json::Value;
 
 use super::error::DnsError;
-use crate::certificates::credentials::Credentials;
-use crate::upstream::{Fetcher, Trust};
+use crate::certificates::credentials::AcmeCredentials;
+use crate::upstream::{FetchTrust, HttpFetcher};
 
 pub(super) struct HttpClient<'a> {
-    pub(super) fetcher: &'a Fetcher,
-    pub(super) trust: &'a Trust,
-    pub(super) credentials: &'a Credentials,
+    pub(super) fetcher: &'a HttpFetcher,
+    pub(super) trust: &'a FetchTrust,
+    pub(super) credentials: &'a AcmeCredentials,
 }
 
 impl HttpClient<'_> {

@@ -15,11 +15,11 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio::time::Instant;
 
 use super::error::DnsError;
-use super::record::Record;
+use super::record::ChallengeRecord;
 use crate::clock::unix_ms;
 use crate::digest;
 use crate::status::{MAX_SHOWN, problem};
-use crate::storage::Storage;
+use crate::storage::StateDirectory;
 
 /// The wait before a record is removed whose creation got no response. The request may still be under way.
 const UNCONFIRMED_DELAY: Duration = Duration::from_secs(30);
@@ -30,10 +30,10 @@ const MAX_AGE_MS: u64 = 3 * 86_400_000;
 /// With more records than this, one failure is enough for that.
 const MAX_RECORDS: usize = 1024;
 
-pub(super) struct Journal {
-    storage: Storage,
+pub(super) struct RecordJournal {
+    storage: StateDirectory,
     /// By the name of the file.
-    entries: Mutex<BTreeMap<String, Entry>>,
+    entries: Mutex<BTreeMap<String, JournalEntry>>,
 }
 
 /// Keeps a record in the DNS. Dropping it has the record removed in the background.
@@ -43,18 +43,18 @@ pub(crate) struct TxtRecord {
 }
 
 /// Keeps orders from creating a record while it is being removed.
-pub(super) struct Removal {
-    pub(super) record: Record,
+pub(super) struct RemovalGuard {
+    pub(super) record: ChallengeRecord,
     _exclusion: OwnedRwLockWriteGuard<()>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct SavedRecord {
-    record: Record,
+    record: ChallengeRecord,
     created_ms: u64,
 }
 
-struct Entry {
+struct JournalEntry {
     saved: SavedRecord,
     users: Arc<RwLock<()>>,
     /// The earliest time for its removal.
@@ -63,61 +63,63 @@ struct Entry {
     last_error: Option<DnsError>,
 }
 
-impl Journal {
-    pub(super) fn new(storage: Storage) -> Self {
+impl RecordJournal {
+    pub(super) fn new(storage: StateDirectory) -> Self {
         Self { storage, entries: Mutex::default() }
     }
 
     /// Takes over the records of earlier processes.
     pub(super) fn load(&self) {
         for saved in self.storage.load_all::<SavedRecord>() {
-            self.entries.lock().entry(file_name(&saved.record)).or_insert_with(|| Entry::new(saved));
+            self.entries.lock().entry(file_name(&saved.record)).or_insert_with(|| JournalEntry::new(saved));
         }
     }
 
-    pub(super) fn contains(&self, record: &Record) -> bool {
+    pub(super) fn contains(&self, record: &ChallengeRecord) -> bool {
         self.storage.load::<SavedRecord>(&file_name(record)).is_some()
     }
 
     /// Saves a record that is about to be created. If it is being removed, this waits for that first.
-    pub(super) async fn insert(&self, record: &Record) -> io::Result<TxtRecord> {
+    pub(super) async fn insert(&self, record: &ChallengeRecord) -> io::Result<TxtRecord> {
         let file = file_name(record);
         let users = self.entries.lock().get(&file).map(|entry| Arc::clone(&entry.users)).unwrap_or_default();
         let guard = TxtRecord { _use: Arc::clone(&users).read_owned().await };
 
         let saved = SavedRecord { record: record.clone(), created_ms: unix_ms() };
         self.storage.save(&file, &saved)?;
-        self.entries.lock().insert(file, Entry { users, due: Instant::now() + UNCONFIRMED_DELAY, ..Entry::new(saved) });
+        self.entries
+            .lock()
+            .insert(file, JournalEntry { users, due: Instant::now() + UNCONFIRMED_DELAY, ..JournalEntry::new(saved) });
         Ok(guard)
     }
 
     /// Notes that the provider has created a record.
-    pub(super) fn confirm(&self, record: &Record) {
+    pub(super) fn confirm(&self, record: &ChallengeRecord) {
         if let Some(entry) = self.entries.lock().get_mut(&file_name(record)) {
             entry.due = Instant::now();
         }
     }
 
-    pub(super) fn remove(&self, record: &Record) {
+    pub(super) fn remove(&self, record: &ChallengeRecord) {
         let file = file_name(record);
         self.storage.remove(&file);
         self.entries.lock().remove(&file);
     }
 
     /// The record that has been due the longest, among those that no order needs.
-    pub(super) fn next_removal(&self) -> Option<Removal> {
+    pub(super) fn next_removal(&self) -> Option<RemovalGuard> {
         let entries = self.entries.lock();
-        let mut due: Vec<&Entry> = entries.values().filter(|entry| entry.due <= Instant::now()).collect();
+        let mut due: Vec<&JournalEntry> = entries.values().filter(|entry| entry.due <= Instant::now()).collect();
         due.sort_by_key(|entry| entry.due);
 
         due.into_iter().find_map(|entry| {
             let exclusion = Arc::clone(&entry.users).try_write_owned().ok()?;
-            Some(Removal { record: entry.saved.record.clone(), _exclusion: exclusion })
+            Some(RemovalGuard { record: entry.saved.record.clone(), _exclusion: exclusion })
         })
     }
 
     /// Schedules the next attempt after a failed removal, or gives up.
-    pub(super) fn postpone(&self, record: &Record, error: DnsError) {
+    pub(super) fn postpone(&self, record: &ChallengeRecord, error: DnsError) {
         let mut entries = self.entries.lock();
         let is_full = entries.len() > MAX_RECORDS;
         let Some(entry) = entries.get_mut(&file_name(record)) else { return };
@@ -142,11 +144,11 @@ impl Journal {
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
-        self.entries.lock().values().filter_map(Entry::problem).take(MAX_SHOWN).collect()
+        self.entries.lock().values().filter_map(JournalEntry::problem).take(MAX_SHOWN).collect()
     }
 }
 
-impl Entry {
+impl JournalEntry {
     fn new(saved: SavedRecord) -> Self {
         Self { saved, users: Arc::default(), due: Instant::now(), failures: 0, last_error: None }
     }
@@ -161,6 +163,6 @@ impl Entry {
     }
 }
 
-fn file_name(record: &Record) -> String {
+fn file_name(record: &ChallengeRecord) -> String {
     format!("{:016x}", digest::short(&[&record.name, &record.key_authorization]))
 }

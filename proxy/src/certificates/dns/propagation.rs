@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::error::DnsError;
-use super::zone::{Location, ask_all};
+use super::zone::{RecordLocation, ask_all};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for a server that never answers to catch up with the others. The authority may be able to reach it.
 const SILENT_SERVER_GRACE: Duration = Duration::from_secs(30);
 
-pub(super) async fn wait(location: &Location, value: &str, timeout: Duration) -> Result<(), DnsError> {
+pub(super) async fn wait(location: &RecordLocation, value: &str, timeout: Duration) -> Result<(), DnsError> {
     let started = Instant::now();
     let mut pending = location.servers.clone();
     // The servers whose last response lacked the record.

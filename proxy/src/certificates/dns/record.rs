@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ChallengeRecord {
     /// The record's name after any CNAMEs, without a final dot.
     pub(super) name: String,
     /// The name that is validated, without `*.`.
@@ -16,12 +16,12 @@ pub(super) struct Record {
 
 /// A request to a provider. Both are safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum RecordChange {
     Add,
     Remove,
 }
 
-impl Record {
+impl ChallengeRecord {
     pub(super) fn new(domain: &str, key_authorization: &str) -> Self {
         let domain = domain.trim_start_matches("*.").to_owned();
         Self { name: format!("_acme-challenge.{domain}"), domain, key_authorization: key_authorization.to_owned() }

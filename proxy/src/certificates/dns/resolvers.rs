@@ -8,7 +8,7 @@ use overlay_routes::proxy::ResolverAddress;
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Name, Response, query_builder};
+use super::message::{DnsResponse, DomainName, query_builder};
 
 pub(super) const DNS_PORT: u16 = 53;
 /// With systemd-resolved, only the second file names the real servers.
@@ -43,7 +43,7 @@ impl Resolvers {
         Self(addresses.into_iter().map(|address| SocketAddr::new(address, DNS_PORT)).collect())
     }
 
-    pub(super) async fn ask(&mut self, name: &Name, kind: Rtype) -> Result<Response, DnsError> {
+    pub(super) async fn ask(&mut self, name: &DomainName, kind: Rtype) -> Result<DnsResponse, DnsError> {
         let mut query = query_builder(name, kind);
         query.header_mut().set_rd(true);
         let query = query.into_message();

@@ -10,22 +10,22 @@ use domain::tsig::{ClientTransaction, Key, ValidationError};
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Message, Name, Response, ancestors, parse_name, query_builder};
-use super::record::{Change, Record};
+use super::message::{DnsMessage, DnsResponse, DomainName, ancestors, parse_name, query_builder};
+use super::record::{ChallengeRecord, RecordChange};
 use crate::certificates::credentials::Rfc2136;
-use crate::upstream::Fetcher;
+use crate::upstream::HttpFetcher;
 
 pub(super) async fn apply(
     settings: &Rfc2136,
-    fetcher: &Fetcher,
-    change: Change,
-    record: &Record,
+    fetcher: &HttpFetcher,
+    change: RecordChange,
+    record: &ChallengeRecord,
     ttl_s: u32,
 ) -> Result<(), DnsError> {
     let mut result = Err(DnsError::ProviderUnreachable("its name has no address".to_owned()));
 
     for address in fetcher.lookup(&settings.host).await.unwrap_or_default() {
-        let server = Primary { address: SocketAddr::new(address, settings.port), key: &settings.key };
+        let server = PrimaryServer { address: SocketAddr::new(address, settings.port), key: &settings.key };
         result = server.update(change, record, ttl_s).await;
         if !matches!(result, Err(DnsError::ProviderUnreachable(_))) {
             break;
@@ -35,19 +35,19 @@ pub(super) async fn apply(
 }
 
 /// The server that takes updates.
-struct Primary<'a> {
+struct PrimaryServer<'a> {
     address: SocketAddr,
     key: &'a Key,
 }
 
-impl Primary<'_> {
-    async fn update(&self, change: Change, record: &Record, ttl_s: u32) -> Result<(), DnsError> {
+impl PrimaryServer<'_> {
+    async fn update(&self, change: RecordChange, record: &ChallengeRecord, ttl_s: u32) -> Result<(), DnsError> {
         let name = parse_name(&record.name)?;
         let text = Txt::<Vec<u8>>::build_from_slice(record.value().as_bytes()).expect("a digest fits a record");
         // Sections 2.5.1 and 2.5.4. Neither touches the name's other values.
         let (class, ttl_s) = match change {
-            Change::Add => (Class::IN, ttl_s),
-            Change::Remove => (Class::NONE, 0),
+            RecordChange::Add => (Class::IN, ttl_s),
+            RecordChange::Remove => (Class::NONE, 0),
         };
 
         let mut update = query_builder(&self.zone(&name).await?, Rtype::SOA).authority();
@@ -60,7 +60,7 @@ impl Primary<'_> {
         }
     }
 
-    async fn zone(&self, name: &Name) -> Result<Name, DnsError> {
+    async fn zone(&self, name: &DomainName) -> Result<DomainName, DnsError> {
         for candidate in ancestors(name) {
             // The key may choose a view of the zone. Some servers take it only for updates.
             let response = match self.send_signed(query_builder(&candidate, Rtype::SOA).additional()).await {
@@ -78,7 +78,7 @@ impl Primary<'_> {
         Err(DnsError::NoZone(name.to_string()))
     }
 
-    async fn send_signed(&self, mut request: AdditionalBuilder<Vec<u8>>) -> Result<Response, DnsError> {
+    async fn send_signed(&self, mut request: AdditionalBuilder<Vec<u8>>) -> Result<DnsResponse, DnsError> {
         let transaction =
             ClientTransaction::request(self.key, &mut request, Time48::now()).expect("a signature fits a message");
         let mut response = self.send(&request.into_message()).await?;
@@ -92,7 +92,7 @@ impl Primary<'_> {
         }
     }
 
-    async fn send(&self, request: &Message) -> Result<Response, DnsError> {
+    async fn send(&self, request: &DnsMessage) -> Result<DnsResponse, DnsError> {
         exchange(self.address, request).await.map_err(|error| DnsError::ProviderUnreachable(error.to_string()))
     }
 }

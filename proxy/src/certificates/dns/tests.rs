@@ -37,7 +37,7 @@ struct Host {
     settings: AcmeSettings,
     directory: TempDir,
     solver: Arc<DnsSolver>,
-    status: Arc<Board>,
+    status: Arc<SharedStatus>,
     process: JoinSet<()>,
 }
 
@@ -54,14 +54,15 @@ impl Host {
     }
 
     fn start(world: Arc<Mutex<World>>, directory: TempDir) -> Self {
-        static FETCHER: Fetcher = Fetcher(None);
+        static FETCHER: HttpFetcher = HttpFetcher(None);
         // The first is down.
         let resolvers = ["192.0.2.54:53", RESOLVER].map(|address| ResolverAddress(address.parse().unwrap())).into();
         let settings = AcmeSettings { challenge: AcmeChallenge::Dns, resolvers, ..AcmeSettings::default() };
-        let solver = Arc::new(DnsSolver::open(directory.path(), &Storage::new(directory.path().into()), &FETCHER));
+        let solver =
+            Arc::new(DnsSolver::open(directory.path(), &StateDirectory::new(directory.path().into()), &FETCHER));
         let mut host = Self { world, settings, directory, solver, status: Arc::default(), process: JoinSet::new() };
 
-        let mut tables = Tables::default();
+        let mut tables = ActiveTables::default();
         tables.settings.acme = Some(host.settings.clone());
         let solver = Arc::clone(&host.solver);
         let status = Arc::clone(&host.status);
@@ -78,7 +79,7 @@ impl Host {
         sleep(4 * TICK).await;
     }
 
-    async fn present(&self) -> Result<Published<TxtRecord>, DnsError> {
+    async fn present(&self) -> Result<PublishedRecord<TxtRecord>, DnsError> {
         self.solver.present(&self.settings, "*.apps.example.test", "token.account").await
     }
 

@@ -5,18 +5,18 @@ use serde_json::json;
 
 use super::error::DnsError;
 use super::http::HttpClient;
-use super::record::{Change, Record};
+use super::record::{ChallengeRecord, RecordChange};
 use crate::certificates::credentials::{Webhook, WebhookMode};
 
 pub(super) async fn apply(
     webhook: &Webhook,
     client: &HttpClient<'_>,
-    change: Change,
-    record: &Record,
+    change: RecordChange,
+    record: &ChallengeRecord,
 ) -> Result<(), DnsError> {
     let path = match change {
-        Change::Add => "present",
-        Change::Remove => "cleanup",
+        RecordChange::Add => "present",
+        RecordChange::Remove => "cleanup",
     };
     let body = match webhook.mode {
         WebhookMode::Record => json!({ "fqdn": format!("{}.", record.name), "value": record.value() }),

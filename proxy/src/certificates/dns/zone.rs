@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Name, Response, ancestors, parse_name, query_builder};
+use super::message::{DnsResponse, DomainName, ancestors, parse_name, query_builder};
 use super::resolvers::{DNS_PORT, Resolvers};
 
 const MAX_CNAMES: usize = 10;
@@ -22,10 +22,10 @@ const MAX_SERVERS: usize = 16;
 const MAX_ADDRESSES: usize = 4;
 
 #[derive(Clone)]
-pub(super) struct Location {
-    pub(super) name: Name,
+pub(super) struct RecordLocation {
+    pub(super) name: DomainName,
     /// The target, if the name is an alias.
-    pub(super) cname: Option<Name>,
+    pub(super) cname: Option<DomainName>,
     /// The servers of its zone; empty with a fixed delay.
     pub(super) servers: Vec<NameServer>,
 }
@@ -36,21 +36,21 @@ pub(super) struct NameServer {
     addresses: Vec<IpAddr>,
 }
 
-pub(super) struct Locator {
+pub(super) struct ZoneLocator {
     resolvers: Resolvers,
     /// Whether the zones' own servers are out of reach, so that the resolvers have to answer everything.
     has_only_resolvers: bool,
 }
 
-impl Locator {
+impl ZoneLocator {
     pub(super) fn new(settings: &AcmeSettings) -> Self {
         Self { resolvers: Resolvers::new(&settings.resolvers), has_only_resolvers: settings.dns_delay.is_some() }
     }
 
-    pub(super) async fn locate(&mut self, name: Name) -> Result<Location, DnsError> {
+    pub(super) async fn locate(&mut self, name: DomainName) -> Result<RecordLocation, DnsError> {
         if self.has_only_resolvers {
             let cname = self.resolvers.ask(&name, Rtype::CNAME).await?.cname(&name);
-            return Ok(Location { name, cname, servers: Vec::new() });
+            return Ok(RecordLocation { name, cname, servers: Vec::new() });
         }
 
         // Each referral leads to a longer suffix of the name, so this ends.
@@ -59,7 +59,7 @@ impl Locator {
             let servers = self.resolve(hosts).await;
             let response = first_response(&servers, &zone, &name).await?;
             let Some(child) = referral(&response, &zone, &name) else {
-                return Ok(Location { cname: response.cname(&name), name, servers });
+                return Ok(RecordLocation { cname: response.cname(&name), name, servers });
             };
 
             hosts = response.name_servers(&child);
@@ -68,7 +68,7 @@ impl Locator {
     }
 
     /// Goes to the end of a chain of CNAMEs.
-    pub(super) async fn follow(&mut self, mut location: Location) -> Result<Location, DnsError> {
+    pub(super) async fn follow(&mut self, mut location: RecordLocation) -> Result<RecordLocation, DnsError> {
         let start = location.name.to_string();
 
         for _ in 0..=MAX_CNAMES {
@@ -79,7 +79,7 @@ impl Locator {
     }
 
     /// Whether a random name beside this one has the same CNAME (RFC 4592).
-    pub(super) async fn is_from_wildcard(&mut self, location: &Location) -> bool {
+    pub(super) async fn is_from_wildcard(&mut self, location: &RecordLocation) -> bool {
         let Some(parent) = location.name.parent() else { return false };
         let Ok(sibling) = parse_name(&format!("_{:08x}.{parent}", fastrand::u32(..))) else { return false };
 
@@ -89,7 +89,7 @@ impl Locator {
     /// The closest parent that has name servers, with their names.
     ///
     /// A home router that answers for a whole domain knows none for it. Referrals then lead down from the zone above.
-    async fn enclosing_zone(&mut self, name: &Name) -> Result<(Name, Vec<Name>), DnsError> {
+    async fn enclosing_zone(&mut self, name: &DomainName) -> Result<(DomainName, Vec<DomainName>), DnsError> {
         let mut first_error = None;
 
         for parent in ancestors(name).into_iter().skip(1) {
@@ -103,7 +103,7 @@ impl Locator {
     }
 
     /// Looks up the servers' addresses. One that has none counts as unreachable.
-    async fn resolve(&mut self, hosts: Vec<Name>) -> Vec<NameServer> {
+    async fn resolve(&mut self, hosts: Vec<DomainName>) -> Vec<NameServer> {
         let mut servers = Vec::new();
 
         for host in hosts.into_iter().take(MAX_SERVERS) {
@@ -120,7 +120,7 @@ impl Locator {
 }
 
 /// Asks all addresses of the servers for a name's TXT records, at once. Each result comes with its server's name.
-pub(super) fn ask_all(servers: &[NameServer], name: &Name) -> JoinSet<(String, io::Result<Response>)> {
+pub(super) fn ask_all(servers: &[NameServer], name: &DomainName) -> JoinSet<(String, io::Result<DnsResponse>)> {
     let mut queries = JoinSet::new();
 
     for server in servers {
@@ -135,7 +135,7 @@ pub(super) fn ask_all(servers: &[NameServer], name: &Name) -> JoinSet<(String, i
 }
 
 /// The first response that is authoritative or a referral.
-async fn first_response(servers: &[NameServer], zone: &Name, name: &Name) -> Result<Response, DnsError> {
+async fn first_response(servers: &[NameServer], zone: &DomainName, name: &DomainName) -> Result<DnsResponse, DnsError> {
     let mut queries = ask_all(servers, name);
     let mut cause = None;
 
@@ -154,7 +154,7 @@ async fn first_response(servers: &[NameServer], zone: &Name, name: &Name) -> Res
 }
 
 /// The zone below `zone` to which a response refers.
-fn referral(response: &Response, zone: &Name, name: &Name) -> Option<Name> {
+fn referral(response: &DnsResponse, zone: &DomainName, name: &DomainName) -> Option<DomainName> {
     let child = response.zone(name, Rtype::NS)?;
     (!response.is_authoritative(name) && child.label_count() > zone.label_count()).then_some(child)
 }

@@ -7,39 +7,39 @@ use overlay_control::{ProblemCode, Timestamp};
 use overlay_routes::proxy::AcmeChallenge;
 use overlay_routes::site::CertificateSource;
 
-use super::{Report, state};
-use crate::certificates::backoff::{Backoff, Fallback};
+use super::{CertificateReport, state};
+use crate::certificates::backoff::{OrderBackoff, WildcardFallback};
 use crate::certificates::inner::is_authority;
-use crate::certificates::limits::{Limit, Scope};
-use crate::certificates::public_pki::{self, Grade, WEEKLY_CERTIFICATES};
-use crate::certificates::requirements::{MAX_ORDERED, Requirements};
-use crate::certificates::store::Store;
+use crate::certificates::limits::{LimitScope, OrderLimit};
+use crate::certificates::public_pki::{self, TrustLevel, WEEKLY_CERTIFICATES};
+use crate::certificates::requirements::{CertificateRequirements, MAX_ORDERED};
+use crate::certificates::store::CertificateStore;
 use crate::clock::unix_ms;
 use crate::status::problem;
-use crate::tables::Tables;
-use crate::tls::certificate::Certificate;
+use crate::tables::ActiveTables;
+use crate::tls::certificate::TlsCertificate;
 
 /// A limit that ends sooner than this is not a problem by itself.
 const MIN_REPORTED_WAIT_MS: u64 = 30_000;
 
 pub(in crate::certificates) struct OrderReport<'a> {
-    pub(in crate::certificates) requirements: &'a Requirements<'a>,
-    pub(in crate::certificates) store: &'a Store,
-    pub(in crate::certificates) backoff: &'a Backoff,
+    pub(in crate::certificates) requirements: &'a CertificateRequirements<'a>,
+    pub(in crate::certificates) store: &'a CertificateStore,
+    pub(in crate::certificates) backoff: &'a OrderBackoff,
     /// The names that have been due for long.
     pub(in crate::certificates) overdue: BTreeSet<&'a str>,
-    pub(in crate::certificates) tables: &'a Tables,
+    pub(in crate::certificates) tables: &'a ActiveTables,
 }
 
 /// The reason why a name is not being ordered.
-struct Delay {
+struct OrderDelay {
     why: String,
     advice: String,
     /// A Unix time.
     until_ms: u64,
 }
 
-impl Delay {
+impl OrderDelay {
     fn schedule(&self) -> String {
         if self.until_ms <= unix_ms() {
             return "the order will be retried soon".to_owned();
@@ -53,8 +53,8 @@ impl Delay {
 }
 
 impl OrderReport<'_> {
-    pub(in crate::certificates) fn add_to(&self, report: &mut Report) {
-        let Requirements { shared, in_use, .. } = self.requirements;
+    pub(in crate::certificates) fn add_to(&self, report: &mut CertificateReport) {
+        let CertificateRequirements { shared, in_use, .. } = self.requirements;
 
         let mut required = Vec::from_iter(shared);
         required.sort_by_key(|(_, requirement)| requirement.share.is_some());
@@ -69,7 +69,7 @@ impl OrderReport<'_> {
         self.add_crowded_domains(report);
     }
 
-    fn add_name(&self, name: &str, report: &mut Report) {
+    fn add_name(&self, name: &str, report: &mut CertificateReport) {
         let current = self.store.shared_certificate(name);
         let expiry = current.as_ref().and_then(|certificate| certificate.expiry_warning(unix_ms()));
         let failures = self.backoff.failure(name).map_or(0, |failure| failure.count);
@@ -86,8 +86,8 @@ impl OrderReport<'_> {
                 report.add_problem(&format!("the certificate of {name} {expiry}"), &delay.why, &delay.next());
             }
             (Some(expiry), None) => {
-                let (why, next) = match Grade::of(&self.requirements.directory) {
-                    Grade::Staging => ("the proxy orders from a staging directory", "set `acme.directory` back"),
+                let (why, next) = match TrustLevel::of(&self.requirements.directory) {
+                    TrustLevel::Staging => ("the proxy orders from a staging directory", "set `acme.directory` back"),
                     _ => ("no proxy has renewed it", "see `overlayctl status` on the proxy's other hosts"),
                 };
                 report.add_problem(&format!("the certificate of {name} {expiry}"), why, next);
@@ -95,7 +95,7 @@ impl OrderReport<'_> {
             (None, Some(delay)) => {
                 let verb = if failures > 0 { "has failed" } else { "has to wait" };
                 let mut next = delay.next();
-                if self.backoff.fallback(name) != Fallback::Off && self.requirements.awaited.contains(name) {
+                if self.backoff.fallback(name) != WildcardFallback::Off && self.requirements.awaited.contains(name) {
                     next += "; with `acme.single_names = true`, each site gets its own, and its name becomes public";
                 }
                 report.add_problem(&format!("the order of a certificate for {name} {verb}"), &delay.why, &next);
@@ -119,20 +119,20 @@ impl OrderReport<'_> {
     }
 
     fn is_replaced_by_single_names(&self, wildcard: &str) -> bool {
-        let Requirements { awaited, in_use, .. } = self.requirements;
+        let CertificateRequirements { awaited, in_use, .. } = self.requirements;
         let has_sites = self.requirements.covering.contains(wildcard);
         has_sites
-            && self.backoff.fallback(wildcard) != Fallback::Off
+            && self.backoff.fallback(wildcard) != WildcardFallback::Off
             && !awaited.contains(wildcard)
             && !in_use.contains(wildcard)
     }
 
-    fn origin_note(&self, certificate: &Certificate) -> Option<String> {
+    fn origin_note(&self, certificate: &TlsCertificate) -> Option<String> {
         let origin = &certificate.bundle.origin;
 
         if is_authority(&certificate.bundle.name) {
             None
-        } else if Grade::of(origin) == Grade::Staging {
+        } else if TrustLevel::of(origin) == TrustLevel::Staging {
             Some("its certificate is from a staging directory, which clients do not trust".to_owned())
         } else {
             (*origin != self.requirements.directory).then(|| "its certificate is from a former directory".to_owned())
@@ -140,8 +140,8 @@ impl OrderReport<'_> {
     }
 
     /// The longer of a name's back-off and the limits on its order.
-    fn delay(&self, name: &str) -> Option<Delay> {
-        let after_failure = self.backoff.failure(name).map(|failure| Delay {
+    fn delay(&self, name: &str) -> Option<OrderDelay> {
+        let after_failure = self.backoff.failure(name).map(|failure| OrderDelay {
             why: failure.why.clone(),
             advice: failure.advice.as_deref().unwrap_or(failure.kind.advice(self.challenge())).to_owned(),
             until_ms: failure.until_ms,
@@ -155,27 +155,27 @@ impl OrderReport<'_> {
         after_failure.into_iter().chain(by_limit).max_by_key(|delay| delay.until_ms)
     }
 
-    fn explain(&self, limit: Limit) -> Option<Delay> {
+    fn explain(&self, limit: OrderLimit) -> Option<OrderDelay> {
         let (why, advice) = match limit.scope {
-            Scope::Reserved(_) if self.are_all_hosts_running() => return None,
-            Scope::Reserved(_) => (
+            LimitScope::Reserved(_) if self.are_all_hosts_running() => return None,
+            LimitScope::Reserved(_) => (
                 "another host has ordered it, and has not shared it yet".to_owned(),
                 "start the proxy on all its hosts",
             ),
-            Scope::Spent { delegation, .. } => (
+            LimitScope::Spent { delegation, .. } => (
                 format!("the claims under {delegation} have used up their share of this week's certificates"),
                 "define the site, or use `--acme-dns` and names that the delegation's wildcard covers",
             ),
             _ => (limit.why, limit.kind.advice(self.challenge())),
         };
-        Some(Delay { why, advice: advice.to_owned(), until_ms: limit.until_ms })
+        Some(OrderDelay { why, advice: advice.to_owned(), until_ms: limit.until_ms })
     }
 
     fn are_all_hosts_running(&self) -> bool {
         self.tables.others().all(|peer| peer.host.state == ProxyRunState::Running)
     }
 
-    fn add_crowded_domains(&self, report: &mut Report) {
+    fn add_crowded_domains(&self, report: &mut CertificateReport) {
         let mut by_domain: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
         for name in self.requirements.shared.keys() {
             by_domain.entry(public_pki::registered_domain(name)).or_default().push(name);

@@ -10,24 +10,24 @@ use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use overlay_routes::public_names::{is_public_name, ordered_wildcard, wildcard_for};
 use overlay_routes::site::CertificateSource;
 
-use super::{MAX_ORDERED, Requirement, Requirements, SiteFault};
-use crate::certificates::backoff::{Backoff, DefinitionsHash, Fallback};
+use super::{CertificateRequirements, MAX_ORDERED, OrderRequirement, SiteFault};
+use crate::certificates::backoff::{DefinitionsHash, OrderBackoff, WildcardFallback};
 use crate::certificates::error::ErrorKind;
-use crate::certificates::limits::Share;
+use crate::certificates::limits::DelegationShare;
 use crate::certificates::peers;
 use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain};
-use crate::certificates::store::Store;
+use crate::certificates::store::CertificateStore;
 use crate::clock::unix_ms;
 use crate::digest;
-use crate::tables::{CompiledSite, Tables};
+use crate::tables::{ActiveTables, CompiledSite};
 
 /// The part of a registered domain's weekly certificates that claims may use. The rest is for defined sites.
 const WEEKLY_FOR_CLAIMS: usize = WEEKLY_CERTIFICATES * 4 / 5;
 
-pub(super) struct Planner<'a> {
-    tables: &'a Tables,
-    store: &'a Store,
-    backoff: &'a Backoff,
+pub(super) struct OrderPlanner<'a> {
+    tables: &'a ActiveTables,
+    store: &'a CertificateStore,
+    backoff: &'a OrderBackoff,
     acme_hash: u64,
     has_wildcards: bool,
     is_public: bool,
@@ -35,8 +35,13 @@ pub(super) struct Planner<'a> {
     allows_single_names: bool,
 }
 
-impl<'a> Planner<'a> {
-    pub(super) fn new(acme: &AcmeSettings, tables: &'a Tables, store: &'a Store, backoff: &'a Backoff) -> Self {
+impl<'a> OrderPlanner<'a> {
+    pub(super) fn new(
+        acme: &AcmeSettings,
+        tables: &'a ActiveTables,
+        store: &'a CertificateStore,
+        backoff: &'a OrderBackoff,
+    ) -> Self {
         let directory = acme.directory.0.to_string();
         let has_wildcards = acme.challenge == AcmeChallenge::Dns;
 
@@ -55,7 +60,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    pub(super) fn plan<'s>(&self, sites: Vec<&'s CompiledSite>, requirements: &mut Requirements<'s>) {
+    pub(super) fn plan<'s>(&self, sites: Vec<&'s CompiledSite>, requirements: &mut CertificateRequirements<'s>) {
         for pattern in self.tables.delegations.keys().filter(|pattern| self.is_ordered_ahead(pattern)) {
             // Without capacity, its claims report the fault.
             let _ = require(requirements, pattern, self.wildcard_requirement(None));
@@ -80,7 +85,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Puts defined sites first. The delegations follow in turns, each beginning with the names that it must renew.
-    fn by_precedence<'s>(&self, mut sites: Vec<&'s CompiledSite>) -> Vec<(&'s CompiledSite, Option<Share>)> {
+    fn by_precedence<'s>(&self, mut sites: Vec<&'s CompiledSite>) -> Vec<(&'s CompiledSite, Option<DelegationShare>)> {
         let mut shares = BTreeMap::new();
         for (pattern, claimed) in self.open_delegations() {
             let share = self.share(pattern);
@@ -109,19 +114,19 @@ impl<'a> Planner<'a> {
         self.tables.delegations.iter().filter(|(pattern, _)| pattern.starts_with('*'))
     }
 
-    fn share(&self, pattern: &str) -> Share {
+    fn share(&self, pattern: &str) -> DelegationShare {
         let domain = registered_domain(pattern);
         let delegation_count = self.open_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
 
         let per_week = (WEEKLY_FOR_CLAIMS / delegation_count).max(1);
-        Share { delegation: pattern.to_owned(), per_week: self.has_shares.then_some(per_week) }
+        DelegationShare { delegation: pattern.to_owned(), per_week: self.has_shares.then_some(per_week) }
     }
 
     fn add_site(
         &self,
         site: &CompiledSite,
-        share: Option<Share>,
-        requirements: &mut Requirements<'_>,
+        share: Option<DelegationShare>,
+        requirements: &mut CertificateRequirements<'_>,
     ) -> Result<(), SiteFault> {
         // The list of suffixes ages, so the administrator can overrule it.
         let is_forced = site.site.settings.certificate == Some(CertificateSource::Acme);
@@ -149,14 +154,14 @@ impl<'a> Planner<'a> {
         if let Some(wildcard) = &wildcard {
             require(requirements, wildcard, self.wildcard_requirement(share.clone()))?;
             if self.expires_before(&site.name, wildcard) {
-                return require(requirements, &site.name, Requirement { definitions, share, instead_of: None });
+                return require(requirements, &site.name, OrderRequirement { definitions, share, instead_of: None });
             }
             if !self.is_out_of_reach(wildcard, is_private) {
                 return Ok(());
             }
         }
 
-        require(requirements, &site.name, Requirement { definitions, share, instead_of: wildcard })
+        require(requirements, &site.name, OrderRequirement { definitions, share, instead_of: wildcard })
     }
 
     /// Whether a site's own certificate runs out while its wildcard still waits, perhaps for a limit that spares renewals.
@@ -171,17 +176,21 @@ impl<'a> Planner<'a> {
         let is_refused = matches!(kind, Some(ErrorKind::RejectedName | ErrorKind::Caa));
 
         (self.allows_single_names || is_refused && !is_private)
-            && self.backoff.fallback(wildcard) != Fallback::Off
+            && self.backoff.fallback(wildcard) != WildcardFallback::Off
             && self.store.shared_certificate(wildcard).is_none_or(|held| held.expiry_warning(unix_ms()).is_some())
     }
 
-    fn wildcard_requirement(&self, share: Option<Share>) -> Requirement {
-        Requirement { definitions: DefinitionsHash(self.acme_hash), share, instead_of: None }
+    fn wildcard_requirement(&self, share: Option<DelegationShare>) -> OrderRequirement {
+        OrderRequirement { definitions: DefinitionsHash(self.acme_hash), share, instead_of: None }
     }
 }
 
 /// Adds a name, unless a site with higher precedence has asked for it.
-fn require(requirements: &mut Requirements<'_>, name: &str, requirement: Requirement) -> Result<(), SiteFault> {
+fn require(
+    requirements: &mut CertificateRequirements<'_>,
+    name: &str,
+    requirement: OrderRequirement,
+) -> Result<(), SiteFault> {
     if requirements.shared.contains_key(name) {
         return Ok(());
     }

@@ -22,7 +22,7 @@ use x509_parser::prelude::FromDer as _;
 
 use super::{DAY, unix_s};
 use crate::certificates::renewal::RenewalInfo;
-use crate::tls::certificate::{Bundle, pem};
+use crate::tls::certificate::{PemBundle, pem};
 
 pub(super) const REFUSAL: &str = "the name does not resolve";
 
@@ -391,7 +391,7 @@ fn params(name: &str, validity: Range<u64>) -> CertificateParams {
 }
 
 /// A certificate that is valid between two Unix times.
-pub(super) fn self_signed(name: &str, validity: Range<u64>) -> Bundle {
+pub(super) fn self_signed(name: &str, validity: Range<u64>) -> PemBundle {
     let key = KeyPair::generate().unwrap();
-    Bundle::generated(name, &params(name, validity).self_signed(&key).unwrap(), &key)
+    PemBundle::generated(name, &params(name, validity).self_signed(&key).unwrap(), &key)
 }

@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 use super::authority::{AuthorityState, Fault};
 use super::network::{FakeRemote, Network};
 use super::{SITE, unix_s};
-use crate::certificates::manager::Manager;
-use crate::certificates::{Store, ranking};
+use crate::certificates::manager::CertificateManager;
+use crate::certificates::{CertificateStore, ranking};
 use crate::clock::now_ms;
-use crate::status::Board;
-use crate::storage::Storage;
-use crate::tables::{Compiler, Tables};
-use crate::tls::certificate::{Certificate, pem};
+use crate::status::SharedStatus;
+use crate::storage::StateDirectory;
+use crate::tables::{ActiveTables, TablesCompiler};
+use crate::tls::certificate::{TlsCertificate, pem};
 
 pub(super) struct Cluster {
     /// In the order in which they take turns to order for [`SITE`].
@@ -107,9 +107,15 @@ impl Cluster {
             authority: Arc::clone(&self.authority),
             network: Arc::clone(&self.network),
         };
-        let storage = Storage::new(host.state_directory.path().to_owned());
-        let manager =
-            Manager::open(remote, host.store, host.tables, host.status, storage, host.files.path().to_owned());
+        let storage = StateDirectory::new(host.state_directory.path().to_owned());
+        let manager = CertificateManager::open(
+            remote,
+            host.store,
+            host.tables,
+            host.status,
+            storage,
+            host.files.path().to_owned(),
+        );
         host.task = Some(tokio::spawn(manager.run()));
     }
 
@@ -130,12 +136,12 @@ impl Cluster {
     }
 
     /// Skips to the moment at which a certificate has an age.
-    pub(super) async fn skip_to_age(&mut self, certificate: &Certificate, age: u64) {
+    pub(super) async fn skip_to_age(&mut self, certificate: &TlsCertificate, age: u64) {
         self.skip(certificate.valid_ms.start / 1000 + age - unix_s()).await;
     }
 
     /// Runs until the first host has a certificate for [`SITE`].
-    pub(super) async fn first_certificate(&mut self) -> Arc<Certificate> {
+    pub(super) async fn first_certificate(&mut self) -> Arc<TlsCertificate> {
         self.run(5).await;
         self.hosts[0].certificate(SITE).expect("the first order has succeeded")
     }
@@ -199,7 +205,7 @@ impl Cluster {
                 ..ProxyTables::default()
             };
 
-            let mut compiler = Compiler::default();
+            let mut compiler = TablesCompiler::default();
             host.tables.store(Arc::new(compiler.compile(update, &host.tables.load(), now_ms())));
             assert_eq!(compiler.problems().next(), None);
         }
@@ -211,13 +217,13 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) state: ProxyRunState,
     pub(super) needs_old_authority: bool,
-    pub(super) store: &'static Store,
+    pub(super) store: &'static CertificateStore,
     pub(super) reported: ProxyState,
     pub(super) problems: Vec<Problem>,
     pub(super) state_directory: TempDir,
     files: TempDir,
-    tables: &'static ArcSwap<Tables>,
-    pub(super) status: &'static Board,
+    tables: &'static ArcSwap<ActiveTables>,
+    pub(super) status: &'static SharedStatus,
     pub(super) task: Option<JoinHandle<()>>,
 }
 
@@ -239,7 +245,7 @@ impl Host {
     }
 
     /// The certificate that a handshake for a name gets.
-    pub(super) fn certificate(&self, name: &str) -> Option<Arc<Certificate>> {
+    pub(super) fn certificate(&self, name: &str) -> Option<Arc<TlsCertificate>> {
         let tables = self.tables.load();
         self.store.pick(tables.sites.find(name).map(Arc::as_ref), name, &tables)
     }

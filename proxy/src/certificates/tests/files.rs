@@ -10,7 +10,7 @@ use super::authority::self_signed;
 use super::cluster::Cluster;
 use super::{DAY, SITE, unix_s};
 use crate::testing::sleep_secs;
-use crate::tls::certificate::Bundle;
+use crate::tls::certificate::PemBundle;
 
 fn without_acme() -> Cluster {
     let mut cluster = Cluster::start(1);
@@ -18,7 +18,7 @@ fn without_acme() -> Cluster {
     cluster
 }
 
-fn valid_for(lifetime: u64) -> Bundle {
+fn valid_for(lifetime: u64) -> PemBundle {
     self_signed(SITE, unix_s()..unix_s() + lifetime)
 }
 
@@ -33,7 +33,7 @@ fn write(cluster: &Cluster, name: &str, contents: &str) {
 }
 
 /// Writes a certificate and its key into one file, and waits for a second.
-async fn install(cluster: &mut Cluster, name: &str, bundle: &Bundle) {
+async fn install(cluster: &mut Cluster, name: &str, bundle: &PemBundle) {
     write(cluster, name, &format!("{}{}", bundle.chain, *bundle.key));
     cluster.run(1).await;
 }
@@ -95,7 +95,7 @@ async fn wrong_key_leaves_the_last_good_certificate_also_after_a_restart() {
     let good = valid_for(DAY);
     install(&mut cluster, "shop.pem", &good).await;
 
-    install(&mut cluster, "shop.pem", &Bundle { key: good.key, ..valid_for(DAY) }).await;
+    install(&mut cluster, "shop.pem", &PemBundle { key: good.key, ..valid_for(DAY) }).await;
     cluster.hosts[0].assert_problem("the previous one stays active", "the key does not belong");
     assert_eq!(cluster.hosts[0].chain(SITE), good.chain);
 
@@ -173,7 +173,7 @@ async fn among_thousands_of_names_changes_apply_at_once_and_only_warnings_wait()
     let key = rcgen::KeyPair::generate().unwrap();
     let names: Vec<String> = (0..8000).map(|number| format!("{number}.test")).collect();
     let signed = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
-    install(&mut cluster, "many.pem", &Bundle::generated("many", &signed, &key)).await;
+    install(&mut cluster, "many.pem", &PemBundle::generated("many", &signed, &key)).await;
 
     // From here on, the tables stay the same.
     sleep_secs(5).await;

@@ -8,22 +8,23 @@ use tempfile::TempDir;
 
 use super::authority::self_signed;
 use super::{DAY, unix_s};
-use crate::certificates::files::Files;
+use crate::certificates::files::CertificateFiles;
 use crate::clock::unix_ms;
-use crate::storage::Storage;
-use crate::tls::certificate::{Bundle, Certificate};
+use crate::storage::StateDirectory;
+use crate::tls::certificate::{PemBundle, TlsCertificate};
 
 const NAME: &str = "shop.test";
 
 struct Directory {
-    files: Files,
+    files: CertificateFiles,
     _root: TempDir,
 }
 
 impl Directory {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        let files = Files::open(root.path().join("ann's files"), Storage::new(root.path().join("state")));
+        let files =
+            CertificateFiles::open(root.path().join("ann's files"), StateDirectory::new(root.path().join("state")));
         Self { files, _root: root }
     }
 
@@ -57,7 +58,7 @@ fn sample(name: &str) -> Vec<u8> {
     fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/certificates/tests/fixtures").join(name)).unwrap()
 }
 
-fn generate(name: &str) -> Bundle {
+fn generate(name: &str) -> PemBundle {
     self_signed(name, unix_s()..unix_s() + DAY)
 }
 
@@ -77,7 +78,7 @@ fn keys_of_keytool_and_files_in_der_are_served() {
 
 #[test]
 fn text_is_served_however_it_was_saved_or_joined() {
-    let Bundle { chain, key, .. } = generate(NAME);
+    let PemBundle { chain, key, .. } = generate(NAME);
     let issuer = generate("issuer.test").chain;
     let blocks = [chain.as_str(), &issuer, &key];
     let windows = format!("\u{feff}{}", blocks.concat().replace('\n', "\r\n"));
@@ -98,7 +99,7 @@ fn text_is_served_however_it_was_saved_or_joined() {
 
 #[test]
 fn layouts_of_other_tools_are_served_with_the_whole_chain() {
-    let Bundle { chain: leaf, key, .. } = generate(NAME);
+    let PemBundle { chain: leaf, key, .. } = generate(NAME);
     let chain = leaf.clone() + &generate("issuer.test").chain;
 
     let layouts: [(&str, &str, &str, &[&str]); 9] = [
@@ -176,7 +177,7 @@ fn damaged_der_causes_no_panic() {
             [&[0][..], &[0x80], &[0x88, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff], &[0x30, 0x80].repeat(500)]
         {
             let Ok(damaged) = pem::from_file(&[&key[..index], bytes, &key[index + 1..]].concat()) else { continue };
-            let _ = Certificate::of_pem(&certificate, &damaged);
+            let _ = TlsCertificate::of_pem(&certificate, &damaged);
         }
     }
 }

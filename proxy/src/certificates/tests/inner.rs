@@ -14,7 +14,7 @@ use super::cluster::{Cluster, Host};
 use super::{DAY, SITE, unix_s};
 use crate::certificates::inner;
 use crate::tls;
-use crate::tls::certificate::Certificate;
+use crate::tls::certificate::TlsCertificate;
 
 const INNER_SITE: &str = "wiki.overlay.internal";
 
@@ -33,7 +33,7 @@ fn is_trusted(host: &Host, name: &str, authority: &str) -> bool {
     verifies(&host.certificate(name).unwrap(), name, roots)
 }
 
-fn verifies(certificate: &Certificate, name: &str, roots: RootCertStore) -> bool {
+fn verifies(certificate: &TlsCertificate, name: &str, roots: RootCertStore) -> bool {
     let verifier =
         WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&tls::PROVIDER)).build().unwrap();
     let (leaf, intermediates) = certificate.key.cert.split_first().unwrap();

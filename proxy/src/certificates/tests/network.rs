@@ -12,18 +12,18 @@ use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use parking_lot::Mutex;
 
 use super::authority::{self, AuthorityState, Proof};
-use crate::certificates::Store;
+use crate::certificates::CertificateStore;
 use crate::certificates::challenges::ChallengeResponse;
 use crate::certificates::error::{ErrorKind, OrderError};
 use crate::certificates::peers::{self, PeerRequest, PeerResponse};
-use crate::certificates::remote::{Published, Remote};
+use crate::certificates::remote::{PublishedRecord, RemoteAccess};
 
 #[derive(Default)]
 pub(super) struct Network {
     /// Whether all calls between hosts fail. Gossip still works.
     pub(super) is_blocked: bool,
     pub(super) calls: usize,
-    pub(super) stores: BTreeMap<String, &'static Store>,
+    pub(super) stores: BTreeMap<String, &'static CertificateStore>,
     /// The DNS provider refuses the names that begin with this.
     pub(super) refused_prefix: Option<&'static str>,
     pub(super) hosts_without_provider: BTreeSet<String>,
@@ -47,7 +47,7 @@ impl Drop for FakeRecord {
     }
 }
 
-impl Remote for FakeRemote {
+impl RemoteAccess for FakeRemote {
     type TxtRecord = FakeRecord;
 
     fn fingerprint(&self) -> &str {
@@ -71,7 +71,7 @@ impl Remote for FakeRemote {
         &self,
         _: &AcmeSettings,
         response: &ChallengeResponse,
-    ) -> Result<Published<FakeRecord>, OrderError> {
+    ) -> Result<PublishedRecord<FakeRecord>, OrderError> {
         if self.network.lock().refused_prefix.is_some_and(|prefix| response.name.starts_with(prefix)) {
             return Err(OrderError::new(ErrorKind::DnsProvider, "the zone is not ours"));
         }
@@ -80,7 +80,7 @@ impl Remote for FakeRemote {
         self.authority.lock().records.push(proof.clone());
 
         let name = format!("_acme-challenge.{}", response.name.trim_start_matches("*."));
-        Ok(Published { _guard: FakeRecord { proof, authority: Arc::clone(&self.authority) }, name, ttl_s: 120 })
+        Ok(PublishedRecord { _guard: FakeRecord { proof, authority: Arc::clone(&self.authority) }, name, ttl_s: 120 })
     }
 
     fn can_order(&self, settings: &AcmeSettings) -> bool {

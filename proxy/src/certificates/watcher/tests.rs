@@ -40,9 +40,9 @@ impl Tree {
     }
 
     #[track_caller]
-    fn watch(&self, names: &[&str]) -> Watcher {
+    fn watch(&self, names: &[&str]) -> DirectoryWatcher {
         let directory = self.path("certs");
-        let mut watcher = Watcher::new(&directory);
+        let mut watcher = DirectoryWatcher::new(&directory);
         for number in 0..EARLIER_CHECKS * FILES_PER_CHECK {
             watcher.insert(&directory.join(number.to_string()));
         }

@@ -150,17 +150,17 @@ async fn stored_response_keeps_its_extensions_across_a_validation() {
     let mut request = HeaderMap::new();
     let lookup = || {
         let key = CacheKey { url: "web/".to_owned(), rule_id: 1, audience: CacheAudience::Anybody };
-        Lookup::new(cache, key, &HeaderMap::new())
+        CacheLookup::new(cache, key, &HeaderMap::new())
     };
 
     let builder = hyper::Response::builder().header("cache-control", "max-age=9").header("etag", "\"1\"");
-    lookup().finish(&request, &mut builder.extension("spelling").body(Source::default()).unwrap());
+    lookup().finish(&request, &mut builder.extension("spelling").body(BodySource::default()).unwrap());
     assert_eq!(lookup().fresh_response(&mut request).unwrap().extensions().get(), Some(&"spelling"));
 
     sleep_secs(10).await;
     let mut validation = lookup();
     assert!(validation.fresh_response(&mut request).is_none());
-    let mut response = hyper::Response::builder().status(304).header("x-new", "1").body(Source::default()).unwrap();
+    let mut response = hyper::Response::builder().status(304).header("x-new", "1").body(BodySource::default()).unwrap();
     validation.finish(&request, &mut response);
     assert_eq!(response.extensions().get(), Some(&"spelling"));
     assert_eq!(lookup().fresh_response(&mut request).unwrap().extensions().get(), Some(&"spelling"));

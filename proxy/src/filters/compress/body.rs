@@ -12,9 +12,9 @@ use hyper::body::{Body, Frame};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use super::encoder::Encoder;
+use super::encoder::GzipEncoder;
 use crate::protocol::BodyError;
-use crate::response::Source;
+use crate::response::BodySource;
 
 /// The most bytes that are compressed before other requests get to run.
 const YIELD_AFTER_BYTES: usize = 128 * 1024;
@@ -24,22 +24,22 @@ const MIN_CHUNK_BYTES: usize = 1024;
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct GzipBody {
-    source: Source,
+    source: BodySource,
     /// `None` after the end.
-    encoder: Option<Encoder>,
+    encoder: Option<GzipEncoder>,
     /// When the oldest input arrived that has not been flushed.
     unflushed_since: Option<Instant>,
     /// The wait for more input before a flush. The instance's connection hands over one chunk each time it runs, so
     /// an empty source does not yet mean a pause. Each needless flush would cost time and bytes.
-    grace: Option<Arc<Yield>>,
+    grace: Option<Arc<PendingYield>>,
     /// The trailers or the error that follows the last chunk.
     ending: Option<Result<Frame<Bytes>, BodyError>>,
     _permit: SemaphorePermit<'static>,
 }
 
 impl GzipBody {
-    pub(super) fn new(source: Source, permit: SemaphorePermit<'static>) -> Self {
-        let encoder = Some(Encoder::new(source.size_hint().exact()));
+    pub(super) fn new(source: BodySource, permit: SemaphorePermit<'static>) -> Self {
+        let encoder = Some(GzipEncoder::new(source.size_hint().exact()));
         Self { source, encoder, unflushed_since: None, grace: None, ending: None, _permit: permit }
     }
 }
@@ -64,7 +64,7 @@ impl Body for GzipBody {
 
             let Poll::Ready(frame) = Pin::new(&mut this.source).poll_frame(context) else {
                 let Some(since) = this.unflushed_since else { return Poll::Pending };
-                let grace = this.grace.get_or_insert_with(|| Yield::start(context));
+                let grace = this.grace.get_or_insert_with(|| PendingYield::start(context));
                 if !grace.is_over() && since.elapsed() < MAX_DELAY {
                     return Poll::Pending;
                 }
@@ -108,12 +108,12 @@ impl Body for GzipBody {
 /// A wait until the other ready tasks have run.
 ///
 /// tokio's `yield_now` ends at its second poll, and hyper polls a body twice in a row. This ends at the wake-up.
-struct Yield {
+struct PendingYield {
     task: Waker,
     is_over: AtomicBool,
 }
 
-impl Yield {
+impl PendingYield {
     fn start(context: &Context<'_>) -> Arc<Self> {
         let this = Arc::new(Self { task: context.waker().clone(), is_over: AtomicBool::new(false) });
         let waker = Waker::from(Arc::clone(&this));
@@ -127,7 +127,7 @@ impl Yield {
     }
 }
 
-impl Wake for Yield {
+impl Wake for PendingYield {
     fn wake(self: Arc<Self>) {
         self.is_over.store(true, Release);
         self.task.wake_by_ref();
@@ -158,7 +158,7 @@ mod tests {
     async fn stream_with_a_line_in_every_turn_is_flushed_in_time() {
         static PERMITS: Semaphore = Semaphore::const_new(1);
         let (sender, lines) = mpsc::channel(1);
-        let mut body = GzipBody::new(Source::Filtered(Box::pin(Lines(lines))), PERMITS.try_acquire().unwrap());
+        let mut body = GzipBody::new(BodySource::Filtered(Box::pin(Lines(lines))), PERMITS.try_acquire().unwrap());
 
         for is_due in [false, false, true] {
             sender.try_send("a line\n".into()).unwrap();

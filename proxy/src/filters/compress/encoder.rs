@@ -19,12 +19,12 @@ const STEP_BYTES: usize = 4096;
 #[error("the response cannot be compressed: {}", .0.as_str())]
 pub(super) struct EncodeError(DeflateError);
 
-pub(super) struct Encoder {
+pub(super) struct GzipEncoder {
     deflate: Deflate,
     output: Vec<u8>,
 }
 
-impl Encoder {
+impl GzipEncoder {
     /// A short input gets small buffers, because clearing large ones would take longer than compressing it.
     pub(super) fn new(input_bytes: Option<u64>) -> Self {
         let needed_bytes = input_bytes.unwrap_or(MAX_WINDOW_BYTES).saturating_add(LOOKAHEAD_BYTES);

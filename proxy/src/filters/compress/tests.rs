@@ -63,9 +63,10 @@ async fn response_with_a_checksum_is_not_compressed() {
 async fn compressed_response_keeps_its_trailers_and_extensions() {
     let (request, ()) = Request::builder().header("accept-encoding", "gzip").body(()).unwrap().into_parts();
     let trailers = HeaderMap::from_iter([(header::WARNING, HeaderValue::from_static("late"))]);
-    let body = Source::Memory("text".repeat(100).into()).with_trailers(std::future::ready(Some(Ok(trailers.clone()))));
+    let body =
+        BodySource::Memory("text".repeat(100).into()).with_trailers(std::future::ready(Some(Ok(trailers.clone()))));
     let builder = hyper::Response::builder().header("content-type", "text/plain").extension("spelling");
-    let mut response = builder.body(Source::Filtered(Box::pin(body))).unwrap();
+    let mut response = builder.body(BodySource::Filtered(Box::pin(body))).unwrap();
 
     compress(&request, &mut response);
 

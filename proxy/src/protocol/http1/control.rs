@@ -15,7 +15,7 @@ use super::emit_head;
 const AUTOMATIC_CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 #[derive(Debug, Default)]
-pub(crate) struct Control {
+pub(crate) struct Http1Control {
     /// The connection's task.
     pub(super) task: OnceLock<Waker>,
     /// The outgoing messages that are due, or that hyper has not buffered to their end.
@@ -32,34 +32,34 @@ pub(crate) struct Control {
     pub(super) blocked_since_ms: AtomicU64,
     /// Whether `edits` was ever used. Most connections never take its lock.
     has_edits: AtomicBool,
-    edits: Mutex<Edits>,
+    edits: Mutex<WriteEdits>,
 }
 
 /// Changes to the bytes that hyper writes. Only the connection's task makes them.
 #[derive(Debug, Default)]
-pub(super) struct Edits {
+pub(super) struct WriteEdits {
     /// The bytes to write at the next flush.
     pub(super) insertion: Vec<u8>,
-    pub(super) substitution: Option<Substitution>,
-    pub(super) flush: Flush,
+    pub(super) substitution: Option<WriteSubstitution>,
+    pub(super) flush: FlushState,
 }
 
 /// Other bytes for the start of hyper's next write, if that is as expected.
 #[derive(Debug)]
-pub(super) struct Substitution {
+pub(super) struct WriteSubstitution {
     pub(super) expected: &'static [u8],
     pub(super) replacement: Vec<u8>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) enum Flush {
+pub(super) enum FlushState {
     #[default]
     Unwatched,
     Awaited,
     Done,
 }
 
-impl Control {
+impl Http1Control {
     pub(crate) fn begin_incoming_body(&self) {
         self.incoming_bodies.fetch_add(1, Relaxed);
     }
@@ -115,28 +115,28 @@ impl Control {
     /// Waits until all that hyper has buffered so far has been written.
     pub(super) fn poll_flushed(&self, context: &mut Context<'_>) -> Poll<()> {
         self.edit(|edits| match edits.flush {
-            Flush::Unwatched => {
-                edits.flush = Flush::Awaited;
+            FlushState::Unwatched => {
+                edits.flush = FlushState::Awaited;
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
-            Flush::Awaited => Poll::Pending,
-            Flush::Done => {
-                edits.flush = Flush::Unwatched;
+            FlushState::Awaited => Poll::Pending,
+            FlushState::Done => {
+                edits.flush = FlushState::Unwatched;
                 Poll::Ready(())
             }
         })
     }
 
     pub(super) fn substitute(&self, expected: &'static [u8], replacement: Vec<u8>) {
-        self.edit(|edits| edits.substitution = Some(Substitution { expected, replacement }));
+        self.edit(|edits| edits.substitution = Some(WriteSubstitution { expected, replacement }));
     }
 
     pub(super) fn has_edits(&self) -> bool {
         self.has_edits.load(Relaxed)
     }
 
-    pub(super) fn edit<T>(&self, change: impl FnOnce(&mut Edits) -> T) -> T {
+    pub(super) fn edit<T>(&self, change: impl FnOnce(&mut WriteEdits) -> T) -> T {
         self.has_edits.store(true, Relaxed);
         change(&mut self.edits.lock())
     }

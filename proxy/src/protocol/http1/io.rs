@@ -9,22 +9,22 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::control::{Control, Flush};
+use super::control::{FlushState, Http1Control};
 use crate::clock::now_ms;
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 
 /// The other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Peer {
+pub(crate) enum Http1Peer {
     Client,
     Server,
 }
 
 #[derive(Debug)]
-pub(crate) struct Io {
-    pub(crate) stream: Stream,
-    peer: Peer,
-    control: Arc<Control>,
+pub(crate) struct Http1Io {
+    pub(crate) stream: MaybeTlsStream,
+    peer: Http1Peer,
+    control: Arc<Http1Control>,
     /// The proxy's own bytes, which go out before any more of hyper's.
     unwritten: Bytes,
     /// A byte that was read in looking for the end of the stream.
@@ -35,8 +35,8 @@ pub(crate) struct Io {
     pub(crate) withheld_status: Option<hyper::StatusCode>,
 }
 
-impl Io {
-    pub(crate) fn new(stream: Stream, peer: Peer, control: &Arc<Control>) -> Self {
+impl Http1Io {
+    pub(crate) fn new(stream: MaybeTlsStream, peer: Http1Peer, control: &Arc<Http1Control>) -> Self {
         Self {
             stream,
             peer,
@@ -63,7 +63,7 @@ impl Io {
         }
 
         // hyper writes nothing else while no response is due.
-        if self.peer == Peer::Client && !self.control.expects_writes.load(Relaxed) {
+        if self.peer == Http1Peer::Client && !self.control.expects_writes.load(Relaxed) {
             let status = bytes.split(|byte| *byte == b' ').nth(1)?;
             self.withheld_status = Some(status.try_into().ok()?);
             return Some(bytes.len());
@@ -89,7 +89,7 @@ impl Io {
             self.control.blocked_since_ms.store(now_ms(), Relaxed);
         }
 
-        if self.peer == Peer::Server && matches!(result, Poll::Ready(Err(_))) {
+        if self.peer == Http1Peer::Server && matches!(result, Poll::Ready(Err(_))) {
             self.is_write_closed = true;
             self.control.wants_shutdown.store(true, Relaxed);
             return Poll::Ready(Ok(as_if_written));
@@ -123,15 +123,15 @@ impl Io {
 
     fn report_flush(&self, context: &Context<'_>) {
         self.control.edit(|edits| {
-            if edits.flush == Flush::Awaited {
-                edits.flush = Flush::Done;
+            if edits.flush == FlushState::Awaited {
+                edits.flush = FlushState::Done;
                 context.waker().wake_by_ref();
             }
         });
     }
 }
 
-impl AsyncRead for Io {
+impl AsyncRead for Http1Io {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if buffer.remaining() > 0
@@ -144,7 +144,7 @@ impl AsyncRead for Io {
     }
 }
 
-impl AsyncWrite for Io {
+impl AsyncWrite for Http1Io {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
@@ -189,7 +189,7 @@ impl AsyncWrite for Io {
             if this.control.is_shutting_down() {
                 return Pin::new(this).poll_shutdown(context);
             }
-        } else if this.peer == Peer::Client {
+        } else if this.peer == Http1Peer::Client {
             this.watch_for_close(context);
         }
         Poll::Ready(Ok(()))

@@ -11,7 +11,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderMap};
 use overlay_routes::headers::remove_connection_headers;
 
-use super::control::Control;
+use super::control::Http1Control;
 use super::emit_fields;
 use crate::protocol::{BodyError, InstanceEnded};
 
@@ -21,19 +21,19 @@ const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
 /// A message that is due on a connection, or partly handed to hyper.
 #[derive(Debug)]
 pub(crate) struct OpenMessage {
-    pub(crate) control: Arc<Control>,
+    pub(crate) control: Arc<Http1Control>,
     version: Version,
 }
 
 impl OpenMessage {
-    pub(crate) fn new(control: &Arc<Control>, version: Version) -> Self {
+    pub(crate) fn new(control: &Arc<Http1Control>, version: Version) -> Self {
         control.open_messages.fetch_add(1, Relaxed);
         control.expects_writes.store(true, Relaxed);
         Self { control: Arc::clone(control), version }
     }
 
-    pub(crate) fn with_body<B>(self, body: B) -> Outbound<B> {
-        Outbound { body, message: self, ending: None }
+    pub(crate) fn with_body<B>(self, body: B) -> OutboundBody<B> {
+        OutboundBody { body, message: self, ending: None }
     }
 }
 
@@ -47,21 +47,21 @@ impl Drop for OpenMessage {
 }
 
 #[derive(Debug)]
-pub(crate) struct Outbound<B> {
+pub(crate) struct OutboundBody<B> {
     body: B,
     message: OpenMessage,
     /// The end of the body, while the rest is being flushed.
-    ending: Option<Ending>,
+    ending: Option<BodyEnding>,
 }
 
 #[derive(Debug)]
-enum Ending {
+enum BodyEnding {
     /// The last chunk with the trailers.
     Trailers(Vec<u8>),
     Error(BodyError),
 }
 
-impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for Outbound<B> {
+impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for OutboundBody<B> {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -70,9 +70,9 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for Outbound<B> {
         if ending.is_none() {
             *ending = match ready!(Pin::new(body).poll_frame(context)) {
                 Some(Ok(frame)) if frame.is_trailers() => {
-                    frame.into_trailers().ok().map(last_chunk).map(Ending::Trailers)
+                    frame.into_trailers().ok().map(last_chunk).map(BodyEnding::Trailers)
                 }
-                Some(Err(error)) => Some(Ending::Error(error)),
+                Some(Err(error)) => Some(BodyEnding::Error(error)),
                 data => return Poll::Ready(data),
             };
         }
@@ -80,8 +80,8 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for Outbound<B> {
         ready!(message.control.poll_flushed(context));
         match ending.take() {
             // A body that is not chunked ends without these bytes, and has no place for trailers.
-            Some(Ending::Trailers(bytes)) => message.control.substitute(LAST_CHUNK, bytes),
-            Some(Ending::Error(error)) => {
+            Some(BodyEnding::Trailers(bytes)) => message.control.substitute(LAST_CHUNK, bytes),
+            Some(BodyEnding::Error(error)) => {
                 // HTTP/1.0 ends a whole body by closing too.
                 let needs_reset = message.version == Version::HTTP_10 || error.is::<InstanceEnded>();
                 message.control.wants_reset.store(needs_reset, Relaxed);

@@ -4,7 +4,7 @@ use overlay_control::api::DeviceGroup;
 use overlay_routes::rewrite::Scheme;
 use tokio_rustls::TlsConnector;
 
-use crate::request::Network;
+use crate::request::ClientNetwork;
 use crate::serve::ListenerKind;
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, Proxy, Wire, serve, until_idle};
 use crate::tls;
@@ -17,7 +17,7 @@ const LOGIN: &str = "basic_auth = 'ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g='";
 const PASSWORD: &str = "Authorization: Basic YW5uOnBhc3N3b3Jk";
 
 fn inside(proxy: &Proxy, client: &str) -> Wire {
-    proxy.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: Network::Overlay }, client)
+    proxy.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Overlay }, client)
 }
 
 /// Adds two devices that may call no instance, and lists the phone by its name.
@@ -128,7 +128,7 @@ async fn passed_through_connection_takes_no_request_after_a_new_guard() {
         [("private = true", false), ("visitors = 'devices'", false), ("visitors = '192.0.2.0/24'", true)]
     {
         let (mut proxy, _backend) = serve(Kind::Site, "passthrough = true");
-        let raw = proxy.connect_to(ListenerKind::Site { scheme: Scheme::Https, network: Network::Host }, CLIENT);
+        let raw = proxy.connect_to(ListenerKind::Site { scheme: Scheme::Https, network: ClientNetwork::Host }, CLIENT);
         let connector = TlsConnector::from(tls::for_any_server(tls::HTTP1));
         let mut wire = Wire::new(connector.connect("web".try_into().unwrap(), raw.0).await.unwrap());
         assert_eq!(wire.request("GET web", &[]).await.verdict(), OK);

@@ -8,14 +8,17 @@ use overlay_routes::values::{Range, is_in};
 use overlay_routes::variables::{NginxText, Variable};
 use overlay_routes::{Reason, forwarded};
 
-use crate::filters::forward_auth::{self, Customisation};
-use crate::filters::{Permission, Refusal};
-use crate::request::context::{RequestContext, Route};
+use crate::filters::forward_auth::{self, AuthHooks};
+use crate::filters::{AuthPermission, AuthRefusal};
+use crate::request::context::{MatchedRoute, RequestContext};
 use crate::request::ingress::MAX_EXPANDED_BYTES;
 use crate::request::variables;
 
 /// The request must pass all checks that the rule has, unless its Ingress has `satisfy: any`.
-pub(super) async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Permission, Refusal> {
+pub(super) async fn authenticate(
+    context: &RequestContext<'_>,
+    route: &MatchedRoute,
+) -> Result<AuthPermission, AuthRefusal> {
     if let Some(ranges) = route.plan().login.as_ref().and_then(|login| login.satisfy_any.as_ref()) {
         return satisfy_any(context, route, ranges).await;
     }
@@ -27,29 +30,33 @@ pub(super) async fn authenticate(context: &RequestContext<'_>, route: &Route) ->
 }
 
 /// Tries the address, the password and the service, in the order of nginx.
-async fn satisfy_any(context: &RequestContext<'_>, route: &Route, ranges: &[Range]) -> Result<Permission, Refusal> {
+async fn satisfy_any(
+    context: &RequestContext<'_>,
+    route: &MatchedRoute,
+    ranges: &[Range],
+) -> Result<AuthPermission, AuthRefusal> {
     let rule = route.rule();
     if is_in(ranges, context.client.address) {
-        return Ok(Permission::default());
+        return Ok(AuthPermission::default());
     }
     if rule.basic_auth.is_empty() && rule.jwt.is_none() {
         return ask_service(context, route).await;
     }
 
     let challenge = match check_credentials(context, route).await {
-        Ok(identity) => return Ok(Permission { identity, ..Permission::default() }),
+        Ok(identity) => return Ok(AuthPermission { identity, ..AuthPermission::default() }),
         Err(challenge) if rule.forward_auth.is_none() => return Err(challenge),
         Err(challenge) => challenge,
     };
-    ask_service(context, route).await.map_err(|Refusal { response, cause }| {
+    ask_service(context, route).await.map_err(|AuthRefusal { response, cause }| {
         // A client that the service turns away may still have a password.
         let response = response.into_response();
-        if response.status().is_client_error() { challenge } else { Refusal { response: response.into(), cause } }
+        if response.status().is_client_error() { challenge } else { AuthRefusal { response: response.into(), cause } }
     })
 }
 
 /// Checks the password and the token, and returns the headers that name the user.
-async fn check_credentials(context: &RequestContext<'_>, route: &Route) -> Result<HeaderMap, Refusal> {
+async fn check_credentials(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<HeaderMap, AuthRefusal> {
     let RequestContext { shared, head, client, .. } = context;
     let rule = route.rule();
     let realm = route.plan().login.as_ref().and_then(|login| login.realm.as_ref()).unwrap_or(&route.compiled.name);
@@ -68,9 +75,9 @@ async fn check_credentials(context: &RequestContext<'_>, route: &Route) -> Resul
     Ok(identity)
 }
 
-async fn ask_service(context: &RequestContext<'_>, route: &Route) -> Result<Permission, Refusal> {
+async fn ask_service(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<AuthPermission, AuthRefusal> {
     let (Some(auth), Some(backend)) = (&route.rule().forward_auth, &route.plan().forward_auth) else {
-        return Ok(Permission::default());
+        return Ok(AuthPermission::default());
     };
 
     let mut client_headers = context.caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
@@ -85,10 +92,10 @@ async fn ask_service(context: &RequestContext<'_>, route: &Route) -> Result<Perm
 struct IngressExchange<'a> {
     settings: &'a AuthSubrequest,
     context: &'a RequestContext<'a>,
-    route: &'a Route,
+    route: &'a MatchedRoute,
 }
 
-impl Customisation for IngressExchange<'_> {
+impl AuthHooks for IngressExchange<'_> {
     fn change_subrequest(&self, head: &mut Parts) -> Result<(), Reason> {
         let AuthSubrequest { method, target, host, headers, .. } = self.settings;
         let mut remaining_bytes = MAX_EXPANDED_BYTES;

@@ -9,19 +9,19 @@ use overlay_routes::normalise::{CheckedRequest, PathForm};
 use overlay_routes::{Reason, forwarded};
 
 use super::{record_match, remove_spoofable};
-use crate::request::caller::Caller;
-use crate::request::context::{RequestContext, Route};
+use crate::request::caller::CallerConnection;
+use crate::request::context::{MatchedRoute, RequestContext};
 use crate::request::ingress;
-use crate::request::mode::Mode;
+use crate::request::mode::ProxyMode;
 use crate::response::EarlyResponse;
-use crate::tables::{CompiledSite, GatewayListener, Listeners, PortKey, Tables};
+use crate::tables::{ActiveTables, CompiledSite, GatewayListener, ListenerTable, PortKey};
 
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    tables: &Tables,
+    tables: &ActiveTables,
     mut port: u16,
     mut checked: CheckedRequest,
-) -> Result<Route, EarlyResponse> {
+) -> Result<MatchedRoute, EarlyResponse> {
     let listeners = &tables.listeners;
     let mut listener = listeners.find(PortKey::Tcp(port), checked.host()).ok_or(Reason::NoSite)?;
     check_connection(context.caller, listeners, port, listener)?;
@@ -38,7 +38,7 @@ pub(super) fn route(
     let received_chain = context.head.headers.get(forwarded::FOR).cloned();
     let (compiled, rule_index) = choose_rule(context, listener, &mut checked, tables.settings.normalise_paths)?;
 
-    let route = Route { mode: Mode::Gateway { port }, compiled, rule_index, checked };
+    let route = MatchedRoute { mode: ProxyMode::Gateway { port }, compiled, rule_index, checked };
     ingress::begin(context, &route, received_chain)?;
     Ok(route)
 }
@@ -49,8 +49,8 @@ fn serves_ingress(listener: &GatewayListener, host: &str) -> bool {
 
 /// A connection serves only the listener for which it was made.
 fn check_connection(
-    caller: &Caller,
-    listeners: &Listeners,
+    caller: &CallerConnection,
+    listeners: &ListenerTable,
     port: u16,
     listener: &GatewayListener,
 ) -> Result<(), Reason> {

@@ -10,19 +10,19 @@ use overlay_routes::normalise::{CheckedRequest, PathForm};
 use overlay_routes::{Reason, forwarded};
 use overlay_wire::mesh::Side;
 
-use crate::observe::Event;
-use crate::request::caller::Caller;
-use crate::request::context::{RequestContext, Route};
-use crate::request::mode::Mode;
+use crate::observe::ProxyEvent;
+use crate::request::caller::CallerConnection;
+use crate::request::context::{MatchedRoute, RequestContext};
+use crate::request::mode::ProxyMode;
 use crate::response::EarlyResponse;
-use crate::shared::Shared;
-use crate::tables::{CompiledSite, Mesh, Tables};
+use crate::shared::SharedState;
+use crate::tables::{ActiveTables, CompiledMesh, CompiledSite};
 use crate::tickets::{ResolvedTicket, Ticket};
 
 /// Finds the current meaning of a connection's ticket. Without one, the connection ends after this request.
 pub(in crate::request) async fn identify(
-    shared: &Shared,
-    caller: &Caller,
+    shared: &SharedState,
+    caller: &CallerConnection,
     ticket: &Arc<Ticket>,
 ) -> Result<ResolvedTicket, Reason> {
     if let Some(resolved) = shared.tickets.known(ticket) {
@@ -39,10 +39,10 @@ pub(in crate::request) async fn identify(
 /// The ticket chooses the service, so even a request with bad framing is counted under it.
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    tables: &Tables,
+    tables: &ActiveTables,
     resolved: ResolvedTicket,
     checked: Result<CheckedRequest, Reason>,
-) -> Result<Route, EarlyResponse> {
+) -> Result<MatchedRoute, EarlyResponse> {
     let compiled = choose_site(&tables.mesh, &resolved, context.caller)?;
     context.record.count_under(&resolved.series(&compiled.name, &context.shared.observers));
     context.record.describe(|line| {
@@ -59,14 +59,14 @@ pub(super) fn route(
         context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
     }
 
-    Ok(Route { mode: Mode::Mesh(resolved), compiled: Arc::clone(compiled), rule_index, checked })
+    Ok(MatchedRoute { mode: ProxyMode::Mesh(resolved), compiled: Arc::clone(compiled), rule_index, checked })
 }
 
 /// Finds the rules of the service that was called, and ends a connection that no longer needs the proxy.
 fn choose_site<'a>(
-    mesh: &'a Mesh,
+    mesh: &'a CompiledMesh,
     resolved: &ResolvedTicket,
-    caller: &Caller,
+    caller: &CallerConnection,
 ) -> Result<&'a Arc<CompiledSite>, Reason> {
     let info = resolved.info();
     if resolved.is_last {
@@ -77,7 +77,7 @@ fn choose_site<'a>(
         if info.checks.is_empty() {
             caller.permit.end_connection();
         }
-        return Ok(Mesh::server_side());
+        return Ok(CompiledMesh::server_side());
     }
 
     let frontend = mesh.frontends.get(&info.called);
@@ -101,7 +101,7 @@ fn check_policy(
     match access::admit(checks, &mut context.head, checked, paths) {
         AccessVerdict::Allowed(_) => {}
         AccessVerdict::Audited(rule) => {
-            context.record.series().count(Event::Audited);
+            context.record.series().count(ProxyEvent::Audited);
             context.record.describe(|line| line.audited_by = Some(rule.to_owned()));
             context.record.force_log();
         }

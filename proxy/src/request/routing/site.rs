@@ -9,20 +9,20 @@ use overlay_routes::rewrite::{MatchedPath, Redirect, Scheme};
 use overlay_routes::site::PlainHttp;
 
 use super::{record_match, remove_spoofable};
-use crate::request::context::{RequestContext, Route};
-use crate::request::mode::{Mode, Network};
-use crate::response::{EarlyResponse, Source, local_response, local_response_with};
-use crate::tables::{CompiledSite, Tables};
+use crate::request::context::{MatchedRoute, RequestContext};
+use crate::request::mode::{ClientNetwork, ProxyMode};
+use crate::response::{BodySource, EarlyResponse, local_response, local_response_with};
+use crate::tables::{ActiveTables, CompiledSite};
 
 /// The start of the path of the HTTP-01 challenge.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 pub(super) fn route(
     context: &mut RequestContext<'_>,
-    tables: &Tables,
-    network: Network,
+    tables: &ActiveTables,
+    network: ClientNetwork,
     mut checked: CheckedRequest,
-) -> Result<Route, EarlyResponse> {
+) -> Result<MatchedRoute, EarlyResponse> {
     intercept_challenge(context, checked.host())?;
 
     let compiled = choose_site(context, tables, network, checked.host())?;
@@ -30,7 +30,12 @@ pub(super) fn route(
         .and_then(|()| choose_rule(context, tables, compiled, &mut checked));
     record_match(context, compiled, &rule_index);
 
-    Ok(Route { mode: Mode::Site(network), rule_index: rule_index?, compiled: Arc::clone(compiled), checked })
+    Ok(MatchedRoute {
+        mode: ProxyMode::Site(network),
+        rule_index: rule_index?,
+        compiled: Arc::clone(compiled),
+        checked,
+    })
 }
 
 /// Responds to a certificate authority that checks one of the proxy's own orders.
@@ -39,7 +44,7 @@ fn intercept_challenge(context: &RequestContext<'_>, host: &str) -> Result<(), E
         && let Some(key_authorization) = context.shared.certificates.challenges.http_response(host, token)
     {
         let mut response = local_response(Reason::Challenge);
-        *response.body_mut() = Source::Memory(key_authorization.into());
+        *response.body_mut() = BodySource::Memory(key_authorization.into());
         return Err(response.into());
     }
     Ok(())
@@ -47,17 +52,17 @@ fn intercept_challenge(context: &RequestContext<'_>, host: &str) -> Result<(), E
 
 fn choose_site<'a>(
     context: &RequestContext<'_>,
-    tables: &'a Tables,
-    network: Network,
+    tables: &'a ActiveTables,
+    network: ClientNetwork,
     host: &str,
 ) -> Result<&'a Arc<CompiledSite>, Reason> {
     let found = tables.site_for(host, &context.site_client(network));
     let found =
-        found.filter(|compiled| !compiled.is_inner || network == Network::Overlay || compiled.has_public_rule());
+        found.filter(|compiled| !compiled.is_inner || network == ClientNetwork::Overlay || compiled.has_public_rule());
 
     // A browser would use this connection for every reload, also once the name has an address in its tunnel.
     let is_browser = context.caller.tls.is_some() && !context.client.is_behind_trusted_proxy();
-    if found.is_none() && network == Network::Host && is_browser {
+    if found.is_none() && network == ClientNetwork::Host && is_browser {
         context.caller.permit.end_connection();
     }
     found.ok_or(Reason::NoSite)
@@ -66,8 +71,8 @@ fn choose_site<'a>(
 /// Refuses a TLS connection that was made for another site, and redirects plain HTTP to HTTPS.
 fn check_connection(
     context: &RequestContext<'_>,
-    tables: &Tables,
-    network: Network,
+    tables: &ActiveTables,
+    network: ClientNetwork,
     compiled: &CompiledSite,
     checked: &CheckedRequest,
 ) -> Result<(), EarlyResponse> {
@@ -91,8 +96,8 @@ fn check_connection(
     let has_tls = || context.shared.certificates.expects_tls(compiled, checked.host(), tables);
     if scheme == Scheme::Http && (needs_own_tls || settings.http == PlainHttp::Redirect && has_tls()) {
         let port = match network {
-            Network::Host => Some(tables.settings.https_port),
-            Network::Overlay => None,
+            ClientNetwork::Host => Some(tables.settings.https_port),
+            ClientNetwork::Overlay => None,
         };
         let redirect = Redirect { scheme: Some(Scheme::Https), port, ..Redirect::default() };
         let location =
@@ -104,7 +109,7 @@ fn check_connection(
 
 fn choose_rule(
     context: &mut RequestContext<'_>,
-    tables: &Tables,
+    tables: &ActiveTables,
     compiled: &CompiledSite,
     checked: &mut CheckedRequest,
 ) -> Result<usize, EarlyResponse> {

@@ -4,7 +4,7 @@ mod form;
 
 use overlay_routes::rewrite::Scheme;
 
-use crate::request::Network;
+use crate::request::ClientNetwork;
 use crate::serve::ListenerKind;
 use crate::testing::http2::{self, DATA, END_HEADERS, HEADERS, PREFACE, RST_STREAM, frame};
 use crate::testing::{CLIENT, Kind, OK, Proxy, in_every_mode, serve, until_idle};
@@ -164,7 +164,8 @@ async fn inner_name_is_hidden_at_the_hosts_ports_except_for_its_sources() {
     let name = "web.site.overlay.internal";
     let line = format!("GET {name}");
     let (mut proxy, _backend) = serve(Kind::Site, "");
-    let mut inside = proxy.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: Network::Overlay }, CLIENT);
+    let mut inside =
+        proxy.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Overlay }, CLIENT);
 
     proxy.define(name, "to = 'web'\ncertificate = 'none'");
     assert_eq!(inside.request(&line, &[]).await.verdict(), OK);

@@ -1,7 +1,7 @@
 //! Gathers the small frames that a connection of HTTP/2 emits in one poll, and sends them in one write.
 //!
 //! h2 flushes after nearly every DATA frame, which would cost each response a TLS record, a system call and a packet.
-//! No frame waits for a later one: the connection's task calls [`Batched::poll_send`] after each poll of h2.
+//! No frame waits for a later one: the connection's task calls [`BatchedStream::poll_send`] after each poll of h2.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,25 +14,25 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const MAX_BYTES: usize = 16 * 1024;
 
 /// A stream that h2 uses through a reference. Only one task takes the lock.
-pub(super) struct Batched<S>(Mutex<Writer<S>>);
+pub(super) struct BatchedStream<S>(Mutex<BatchWriter<S>>);
 
-struct Writer<S> {
+struct BatchWriter<S> {
     stream: S,
     batch: Vec<u8>,
-    state: State,
+    state: BatchState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum BatchState {
     Flushed,
     Gathering,
     /// Bytes are on their way out. Further writes wait for them, so that a slow client holds h2 back.
     Sending,
 }
 
-impl<S: AsyncWrite + Unpin> Batched<S> {
+impl<S: AsyncWrite + Unpin> BatchedStream<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self(Mutex::new(Writer { stream, batch: Vec::new(), state: State::Flushed }))
+        Self(Mutex::new(BatchWriter { stream, batch: Vec::new(), state: BatchState::Flushed }))
     }
 
     /// Writes the batch, and flushes the stream.
@@ -41,16 +41,16 @@ impl<S: AsyncWrite + Unpin> Batched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Writer<S> {
+impl<S: AsyncWrite + Unpin> BatchWriter<S> {
     fn poll_write(&mut self, context: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        if self.state == State::Sending || self.batch.len() + length > MAX_BYTES {
+        if self.state == BatchState::Sending || self.batch.len() + length > MAX_BYTES {
             ready!(self.poll_send(context))?;
         }
 
         if length > MAX_BYTES {
             let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts))?;
-            self.state = State::Sending;
+            self.state = BatchState::Sending;
             return Poll::Ready(Ok(written));
         }
 
@@ -58,15 +58,15 @@ impl<S: AsyncWrite + Unpin> Writer<S> {
         for part in parts {
             self.batch.extend_from_slice(part);
         }
-        self.state = State::Gathering;
+        self.state = BatchState::Gathering;
         Poll::Ready(Ok(length))
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.state == State::Flushed {
+        if self.state == BatchState::Flushed {
             return Poll::Ready(Ok(()));
         }
-        self.state = State::Sending;
+        self.state = BatchState::Sending;
 
         while !self.batch.is_empty() {
             let written = ready!(Pin::new(&mut self.stream).poll_write(context, &self.batch))?;
@@ -79,18 +79,18 @@ impl<S: AsyncWrite + Unpin> Writer<S> {
         self.batch = Vec::new();
 
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.state = State::Flushed;
+        self.state = BatchState::Flushed;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for &Batched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for &BatchedStream<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0.lock().stream).poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for &Batched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for &BatchedStream<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
@@ -110,8 +110,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &Batched<S> {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut writer = self.0.lock();
         match writer.state {
-            State::Flushed | State::Gathering => Poll::Ready(Ok(())),
-            State::Sending => writer.poll_send(context),
+            BatchState::Flushed | BatchState::Gathering => Poll::Ready(Ok(())),
+            BatchState::Sending => writer.poll_send(context),
         }
     }
 
@@ -132,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn flushed_frames_leave_together_at_the_end_of_the_turn() {
-        let mut stream = &Batched::new(Vec::new());
+        let mut stream = &BatchedStream::new(Vec::new());
         for frame in [b"one", b"two"] {
             stream.write_all(frame).await.unwrap();
             stream.flush().await.unwrap();
@@ -147,7 +147,7 @@ mod tests {
     #[tokio::test]
     async fn client_that_does_not_read_holds_up_further_frames() {
         let (near, _far) = duplex(1);
-        let mut stream = &Batched::new(near);
+        let mut stream = &BatchedStream::new(near);
         stream.write_all(b"one").await.unwrap();
 
         let mut context = Context::from_waker(Waker::noop());
@@ -162,7 +162,7 @@ mod tests {
         let (near, mut far) = duplex(1000);
 
         let writing = async {
-            let mut stream = &Batched::new(near);
+            let mut stream = &BatchedStream::new(near);
             for frame in &frames {
                 stream.write_all(frame).await?;
             }

@@ -21,15 +21,15 @@ use overlay_routes::normalise::has_token;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
-use super::watchdog::{Verdict, Watchdog};
+use super::watchdog::{ConnectionWatchdog, WatchdogAction};
 use super::{MAX_HEAD_BYTES, pin_on_heap};
-use crate::observe::Record;
-use crate::protocol::http1::{Control, Io, OpenMessage, Outbound, Peer, emit_head};
-use crate::protocol::{ClientRequest, Inbound, MAX_FIELDS, Requester};
-use crate::request::{self, Caller};
+use crate::observe::RequestRecord;
+use crate::protocol::http1::{Http1Control, Http1Io, Http1Peer, OpenMessage, OutboundBody, emit_head};
+use crate::protocol::{ClientRequest, InboundBody, MAX_FIELDS, Requester};
+use crate::request::{self, CallerConnection};
 use crate::response::{ResponseBody, local_response};
-use crate::shared::Shared;
-use crate::stream::Stream;
+use crate::shared::SharedState;
+use crate::stream::MaybeTlsStream;
 
 /// The most bytes of a response that wait for the client.
 const BUFFER_BYTES: usize = 128 * 1024;
@@ -38,15 +38,15 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The silence that ends that earlier.
 const LINGER_PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<Caller>) {
-    let control = Arc::new(Control::default());
+pub(super) async fn serve(shared: &'static SharedState, stream: MaybeTlsStream, caller: Arc<CallerConnection>) {
+    let control = Arc::new(Http1Control::default());
     let service = service_fn(|request: Request<Incoming>| {
         let message = OpenMessage::new(&control, request.version());
         if !request.body().is_end_stream() {
             control.begin_incoming_body();
         }
         let (head, body) = request.into_parts();
-        let body = Inbound::http1(body);
+        let body = InboundBody::http1(body);
         let request = Requester::receive(Box::new(head), body, &caller.permit, Some(Arc::clone(&control)));
 
         pin_on_heap(|| respond(shared, &caller, request, message))
@@ -58,11 +58,11 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         .preserve_header_case(true)
         .half_close(true)
         .auto_date_header(!caller.is_in_mesh())
-        .serve_connection(TokioIo::new(Io::new(stream, Peer::Client, &control)), service)
+        .serve_connection(TokioIo::new(Http1Io::new(stream, Http1Peer::Client, &control)), service)
         .with_upgrades();
 
-    let serving = Watchdog::new(shared, &caller, Some(&control)).run(|context, verdict| {
-        if verdict == Verdict::Close {
+    let serving = ConnectionWatchdog::new(shared, &caller, Some(&control)).run(|context, verdict| {
+        if verdict == WatchdogAction::Close {
             Pin::new(&mut connection).graceful_shutdown();
         }
         let polled = Pin::new(&mut connection).poll(context);
@@ -74,7 +74,7 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
 
     // A tunnel has taken the socket, if there is none.
     let Some(parts) = connection.into_parts() else { return };
-    let Io { stream, peeked, withheld_status, .. } = parts.io.into_inner();
+    let Http1Io { stream, peeked, withheld_status, .. } = parts.io.into_inner();
     if control.wants_reset() || result.is_none() && was_busy {
         return stream.reset();
     }
@@ -89,11 +89,11 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
 }
 
 async fn respond(
-    shared: &'static Shared,
-    caller: &Caller,
+    shared: &'static SharedState,
+    caller: &CallerConnection,
     request: ClientRequest,
     message: OpenMessage,
-) -> Result<Response<Outbound<Box<ResponseBody>>>, Infallible> {
+) -> Result<Response<OutboundBody<Box<ResponseBody>>>, Infallible> {
     let control = &message.control;
     let requester = Arc::clone(&request.body.requester);
     let is_chunked = control.is_receiving() && request.body.size_hint().exact().is_none();
@@ -139,13 +139,18 @@ fn is_last(version: Version, headers: &HeaderMap) -> bool {
 }
 
 /// Records a request that hyper could not parse, and returns a response that says why.
-fn refuse_unparsable(shared: &'static Shared, caller: &Caller, status: StatusCode, error: &hyper::Error) -> Vec<u8> {
+fn refuse_unparsable(
+    shared: &'static SharedState,
+    caller: &CallerConnection,
+    status: StatusCode,
+    error: &hyper::Error,
+) -> Vec<u8> {
     let reason = match status {
         StatusCode::URI_TOO_LONG => Reason::TargetTooLong,
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Reason::HeadTooLarge,
         _ => Reason::Malformed,
     };
-    let mut record = Record::new(&shared.observers, Instant::now(), shared.tables.load().interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().interest());
     record.describe(|line| {
         line.client = Some(caller.addresses.client.ip());
         line.cause = Some(error.to_string());
@@ -160,7 +165,7 @@ fn refuse_unparsable(shared: &'static Shared, caller: &Caller, status: StatusCod
 }
 
 /// Closes the sending side, and reads on. Unread bytes would cause a reset, which can destroy the response.
-async fn linger(mut stream: Stream, final_response: Vec<u8>) -> io::Result<()> {
+async fn linger(mut stream: MaybeTlsStream, final_response: Vec<u8>) -> io::Result<()> {
     stream.write_all(&final_response).await?;
     let _ = stream.shutdown().await;
 

@@ -14,19 +14,19 @@ use hyper::Response;
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
 
-use super::batch::Batched;
+use super::batch::BatchedStream;
 use super::read_ahead::ReadAhead;
-use super::watchdog::{Verdict, Watchdog};
-use super::watched::Watched;
+use super::watchdog::{ConnectionWatchdog, WatchdogAction};
+use super::watched::WatchedStream;
 use super::{MAX_HEAD_BYTES, pin_on_heap};
 use crate::clock::unix_ms;
-use crate::observe::Event;
-use crate::protocol::http2::{BodySender, Interruption, SEND_BUFFER_BYTES, remove_connection_fields, reset_code};
-use crate::protocol::{BodyWatch, ClientRequest, Inbound, Requester, Window, grpc};
-use crate::request::{self, Caller};
+use crate::observe::ProxyEvent;
+use crate::protocol::http2::{BodySender, SEND_BUFFER_BYTES, SendInterruption, remove_connection_fields, reset_code};
+use crate::protocol::{BodyWatch, ClientRequest, InboundBody, ReceiveWindow, Requester, grpc};
+use crate::request::{self, CallerConnection};
 use crate::response::ResponseBody;
-use crate::shared::Shared;
-use crate::stream::Stream;
+use crate::shared::SharedState;
+use crate::stream::MaybeTlsStream;
 
 /// The most interim responses of a request. They are not subject to flow control.
 const MAX_INTERIM: usize = 256;
@@ -35,17 +35,17 @@ const MAX_INTERIM: usize = 256;
 const MESH_EARLY_RESETS: usize = 256;
 
 /// The limits of one connection.
-struct Limits {
+struct Http2Limits {
     max_streams: u32,
     /// The memory for keeping small frames apart, beyond their bytes.
     framing_bytes: usize,
 }
 
-const PUBLIC: Limits = Limits { max_streams: 1024, framing_bytes: 1 << 20 };
+const PUBLIC: Http2Limits = Http2Limits { max_streams: 1024, framing_bytes: 1 << 20 };
 /// A program may put all its calls on one channel, and gRPC servers set no limit by default.
-const MESH: Limits = Limits { max_streams: 32_768, framing_bytes: 16 << 20 };
+const MESH: Http2Limits = Http2Limits { max_streams: 32_768, framing_bytes: 16 << 20 };
 
-pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<Caller>) {
+pub(super) async fn serve(shared: &'static SharedState, stream: MaybeTlsStream, caller: Arc<CallerConnection>) {
     let limits = if caller.is_in_mesh() { MESH } else { PUBLIC };
     let mut builder = Builder::new();
     builder
@@ -53,29 +53,29 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         .data_frame_budget(limits.framing_bytes)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
-        .initial_window_size(Window::INITIAL_BYTES)
-        .initial_connection_window_size(Window::CONNECTION_BYTES);
+        .initial_window_size(ReceiveWindow::INITIAL_BYTES)
+        .initial_connection_window_size(ReceiveWindow::CONNECTION_BYTES);
     if caller.is_in_mesh() {
         builder.max_pending_accept_reset_streams(MESH_EARLY_RESETS);
     }
 
-    let stream = &Batched::new(Watched::new(stream, &caller.permit.is_blocked));
+    let stream = &BatchedStream::new(WatchedStream::new(stream, &caller.permit.is_blocked));
     let mut handshake = Box::new(builder.handshake::<_, Bytes>(stream));
     let opening = drive(shared, &caller, stream, move |context, _| Pin::new(&mut *handshake).poll(context));
     let Some(Ok(mut connection)) = opening.await else { return };
 
-    let mut window = Window::new(connection.ping_pong());
+    let mut window = ReceiveWindow::new(connection.ping_pong());
     let serving = drive(shared, &caller, stream, |context, verdict| {
         match verdict {
-            Verdict::Continue => window.adjust(context, |bytes| connection.set_initial_window_size(bytes)),
-            Verdict::Close => connection.graceful_shutdown(),
+            WatchdogAction::Continue => window.adjust(context, |bytes| connection.set_initial_window_size(bytes)),
+            WatchdogAction::Close => connection.graceful_shutdown(),
             // GOAWAY tells the client which requests it can safely send again.
-            Verdict::Abort => connection.abrupt_shutdown(h2::Reason::NO_ERROR),
+            WatchdogAction::Abort => connection.abrupt_shutdown(h2::Reason::NO_ERROR),
         }
 
         while let Some(Ok((request, responder))) = ready!(connection.poll_accept(context)) {
             let (head, stream) = request.into_parts();
-            let body = Inbound::http2(stream, &head.headers, &window.consumption);
+            let body = InboundBody::http2(stream, &head.headers, &window.consumption);
             let upload = body.watch();
             let request = Requester::receive(Box::new(head), body, &caller.permit, None);
             tokio::spawn(pin_on_heap(|| serve_stream(shared, Arc::clone(&caller), request, upload, responder)));
@@ -87,12 +87,12 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
 
 /// Polls h2 under a watchdog, and sends its frames after each poll; `None` if the connection was aborted or has broken.
 async fn drive<T>(
-    shared: &'static Shared,
-    caller: &Caller,
-    stream: &Batched<Watched<'_>>,
-    mut poll: impl FnMut(&mut Context<'_>, Verdict) -> Poll<T>,
+    shared: &'static SharedState,
+    caller: &CallerConnection,
+    stream: &BatchedStream<WatchedStream<'_>>,
+    mut poll: impl FnMut(&mut Context<'_>, WatchdogAction) -> Poll<T>,
 ) -> Option<T> {
-    let running = Watchdog::new(shared, caller, None).run(|context, verdict| {
+    let running = ConnectionWatchdog::new(shared, caller, None).run(|context, verdict| {
         let polled = poll(context, verdict);
         match stream.poll_send(context) {
             Poll::Ready(Err(_)) => Poll::Ready(None),
@@ -103,8 +103,8 @@ async fn drive<T>(
 }
 
 async fn serve_stream(
-    shared: &'static Shared,
-    caller: Arc<Caller>,
+    shared: &'static SharedState,
+    caller: Arc<CallerConnection>,
     request: ClientRequest,
     upload: BodyWatch,
     mut responder: SendResponse<Bytes>,
@@ -135,18 +135,18 @@ async fn serve_stream(
     let Some(response) = response else { return };
 
     let sending = pin!(send_response(shared, &caller, &upload, responder, response));
-    if let Some(Err(Interruption::Stalled)) = requester.permit.unless_evicted(sending).await {
-        shared.observers.general.count(Event::SlowClient);
+    if let Some(Err(SendInterruption::Stalled)) = requester.permit.unless_evicted(sending).await {
+        shared.observers.general.count(ProxyEvent::SlowClient);
     }
 }
 
 async fn send_response(
-    shared: &Shared,
-    caller: &Caller,
+    shared: &SharedState,
+    caller: &CallerConnection,
     upload: &BodyWatch,
     mut responder: SendResponse<Bytes>,
     response: Response<Box<ResponseBody>>,
-) -> Result<(), Interruption> {
+) -> Result<(), SendInterruption> {
     let (mut head, body) = response.into_parts();
     if caller.is_in_mesh()
         && let Some(code) = head.extensions.get::<h2::Reason>()
@@ -191,13 +191,13 @@ async fn send_response(
     }
 
     let error = match sender.send(&mut body).await {
-        Err(Interruption::Body(error)) => error,
+        Err(SendInterruption::Body(error)) => error,
         result => return result,
     };
     match error.downcast_ref().and_then(reset_code) {
         Some(code) => sender.break_off(code).await,
         // A client that loses its server gets this status, and knows that it may call again.
-        None if is_grpc => sender.send_trailers(grpc::Status::Unavailable.trailers(&error.to_string())).await?,
+        None if is_grpc => sender.send_trailers(grpc::GrpcStatus::Unavailable.trailers(&error.to_string())).await?,
         None => sender.break_off(h2::Reason::INTERNAL_ERROR).await,
     }
     Ok(())
@@ -205,12 +205,12 @@ async fn send_response(
 
 /// The value of `Date`, which is formatted once a second.
 fn date() -> HeaderValue {
-    struct Formatted {
+    struct CachedDate {
         unix_seconds: u64,
         value: HeaderValue,
     }
     thread_local! {
-        static LAST: RefCell<Option<Formatted>> = const { RefCell::new(None) };
+        static LAST: RefCell<Option<CachedDate>> = const { RefCell::new(None) };
     }
 
     let unix_seconds = unix_ms() / 1000;
@@ -218,7 +218,7 @@ fn date() -> HeaderValue {
         last.take_if(|last| last.unix_seconds != unix_seconds);
         let formatted = last.get_or_insert_with(|| {
             let text = httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_seconds));
-            Formatted { unix_seconds, value: HeaderValue::try_from(text).expect("a date is printable ASCII") }
+            CachedDate { unix_seconds, value: HeaderValue::try_from(text).expect("a date is printable ASCII") }
         });
         formatted.value.clone()
     })

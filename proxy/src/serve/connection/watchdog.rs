@@ -12,10 +12,10 @@ use overlay_wire::mesh::Side;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::clock::now_ms;
-use crate::observe::Event;
-use crate::protocol::http1::Control;
-use crate::request::{Caller, Mode};
-use crate::shared::{Shared, Stage};
+use crate::observe::ProxyEvent;
+use crate::protocol::http1::Http1Control;
+use crate::request::{CallerConnection, ProxyMode};
+use crate::shared::{ProcessStage, SharedState};
 
 /// The time for the head of the first request.
 const FIRST_REQUEST_MS: u64 = 10_000;
@@ -29,7 +29,7 @@ const UPGRADE_GRACE_MS: u64 = 5000;
 
 /// The watchdog's order to a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum WatchdogAction {
     Continue,
     /// Finish the requests in flight, and take no more.
     Close,
@@ -37,22 +37,29 @@ pub(super) enum Verdict {
     Abort,
 }
 
-pub(super) struct Watchdog<'a> {
-    shared: &'static Shared,
-    caller: &'a Caller,
+pub(super) struct ConnectionWatchdog<'a> {
+    shared: &'static SharedState,
+    caller: &'a CallerConnection,
     /// The connection, if it is HTTP/1.
-    http1: Option<&'a Control>,
+    http1: Option<&'a Http1Control>,
     /// When it began to close the connection.
     closing_ms: Option<u64>,
 }
 
-impl<'a> Watchdog<'a> {
-    pub(super) fn new(shared: &'static Shared, caller: &'a Caller, http1: Option<&'a Control>) -> Self {
+impl<'a> ConnectionWatchdog<'a> {
+    pub(super) fn new(
+        shared: &'static SharedState,
+        caller: &'a CallerConnection,
+        http1: Option<&'a Http1Control>,
+    ) -> Self {
         Self { shared, caller, http1, closing_ms: None }
     }
 
     /// Polls a connection until it ends; `None` if it was aborted.
-    pub(super) async fn run<T>(mut self, mut poll: impl FnMut(&mut Context<'_>, Verdict) -> Poll<T>) -> Option<T> {
+    pub(super) async fn run<T>(
+        mut self,
+        mut poll: impl FnMut(&mut Context<'_>, WatchdogAction) -> Poll<T>,
+    ) -> Option<T> {
         let permit = &self.caller.permit;
         let mut timer = pin!(sleep(CHECK_INTERVAL));
         let mut evicted = pin!(permit.evicted.raised());
@@ -65,33 +72,33 @@ impl<'a> Watchdog<'a> {
                 let _ = evicted.as_mut().poll(context);
             }
             let verdict = if permit.evicted.is_raised() {
-                Verdict::Abort
+                WatchdogAction::Abort
             } else if timer.is_elapsed() || self.owes_goaway() {
                 restart(timer.as_mut(), context);
                 self.judge(now_ms())
             } else {
-                Verdict::Continue
+                WatchdogAction::Continue
             };
 
             match poll(context, verdict) {
-                Poll::Pending if verdict == Verdict::Abort => Poll::Ready(None),
+                Poll::Pending if verdict == WatchdogAction::Abort => Poll::Ready(None),
                 polled => polled.map(Some),
             }
         })
         .await
     }
 
-    fn judge(&mut self, now_ms: u64) -> Verdict {
+    fn judge(&mut self, now_ms: u64) -> WatchdogAction {
         let permit = &self.caller.permit;
         permit.sweep();
 
         // Its last request has had the time until this check to reach the instance.
-        if self.http1.is_some_and(Control::has_peer_reset) {
-            return Verdict::Abort;
+        if self.http1.is_some_and(Http1Control::has_peer_reset) {
+            return WatchdogAction::Abort;
         }
 
         // The end of a response may still be queued after its request has stopped counting.
-        let blocked_since_ms = self.http1.and_then(Control::blocked_since_ms);
+        let blocked_since_ms = self.http1.and_then(Http1Control::blocked_since_ms);
         if blocked_since_ms.is_some() {
             permit.active_ms.store(now_ms, Relaxed);
         }
@@ -105,44 +112,46 @@ impl<'a> Watchdog<'a> {
         let ignores_close =
             is_long_idle && self.closing_ms.is_some_and(|since_ms| now_ms >= since_ms + FIRST_REQUEST_MS);
         if ignores_close || !self.caller.is_in_mesh() && (sent_no_request || stopped_reading) {
-            self.shared.observers.general.count(Event::SlowClient);
-            return Verdict::Abort;
+            self.shared.observers.general.count(ProxyEvent::SlowClient);
+            return WatchdogAction::Abort;
         }
 
         if self.closing_ms.is_none() && (self.is_ending(silent_ms) || is_long_idle && !self.may_stay_idle()) {
             self.closing_ms = Some(now_ms);
-            return Verdict::Close;
+            return WatchdogAction::Close;
         }
-        Verdict::Continue
+        WatchdogAction::Continue
     }
 
     fn is_ending(&self, silent_ms: u64) -> bool {
         if self.http1.is_some() {
-            let is_leaving = self.shared.has_reached(Stage::Leaving);
-            self.shared.has_reached(Stage::Stopping) || is_leaving && silent_ms >= UPGRADE_GRACE_MS
+            let is_leaving = self.shared.has_reached(ProcessStage::Leaving);
+            self.shared.has_reached(ProcessStage::Stopping) || is_leaving && silent_ms >= UPGRADE_GRACE_MS
         } else {
-            self.owes_goaway() || self.shared.has_reached(Stage::Replaced) || self.caller.permit.is_ending.load(Relaxed)
+            self.owes_goaway()
+                || self.shared.has_reached(ProcessStage::Replaced)
+                || self.caller.permit.is_ending.load(Relaxed)
         }
     }
 
     /// Whether a client of HTTP/2 has yet to be told to leave. The address may move to another node before the next check.
     fn owes_goaway(&self) -> bool {
         self.http1.is_none()
-            && self.shared.has_reached(Stage::Leaving)
+            && self.shared.has_reached(ProcessStage::Leaving)
             && self.closing_ms.is_none()
             && self.caller.permit.has_had_request.load(Relaxed)
     }
 
     fn may_stay_idle(&self) -> bool {
         match &self.caller.mode {
-            Mode::Mesh(ticket) => !has_left_mesh(self.shared, ticket.side, self.caller.addresses.server),
-            Mode::Site(_) | Mode::Gateway { .. } => false,
+            ProxyMode::Mesh(ticket) => !has_left_mesh(self.shared, ticket.side, self.caller.addresses.server),
+            ProxyMode::Site(_) | ProxyMode::Gateway { .. } => false,
         }
     }
 }
 
 /// Whether the service that a connection has called needs the proxy no longer.
-pub(in crate::serve) fn has_left_mesh(shared: &Shared, side: Side, called: SocketAddr) -> bool {
+pub(in crate::serve) fn has_left_mesh(shared: &SharedState, side: Side, called: SocketAddr) -> bool {
     side == Side::Client && shared.tables.load().mesh.frontends.get(&called).is_none_or(|frontend| frontend.is_ending())
 }
 

@@ -8,32 +8,32 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::stream::Stream;
+use crate::stream::MaybeTlsStream;
 
 /// The bytes that a connection reads before other tasks run. h2 would read megabytes at a time, and a crowd of uploads
 /// would then starve both the other clients and the check of memory.
 const YIELD_AFTER_BYTES: usize = 128 * 1024;
 
-pub(super) struct Watched<'a> {
-    stream: Stream,
+pub(super) struct WatchedStream<'a> {
+    stream: MaybeTlsStream,
     is_blocked: &'a AtomicBool,
     /// The bytes that it has read since it last waited.
     bytes_since_yield: usize,
 }
 
-impl<'a> Watched<'a> {
-    pub(super) fn new(stream: Stream, is_blocked: &'a AtomicBool) -> Self {
+impl<'a> WatchedStream<'a> {
+    pub(super) fn new(stream: MaybeTlsStream, is_blocked: &'a AtomicBool) -> Self {
         Self { stream, is_blocked, bytes_since_yield: 0 }
     }
 
-    fn watch<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+    fn watch<T>(&mut self, write: impl FnOnce(Pin<&mut MaybeTlsStream>) -> Poll<T>) -> Poll<T> {
         let result = write(Pin::new(&mut self.stream));
         self.is_blocked.store(result.is_pending(), Relaxed);
         result
     }
 }
 
-impl AsyncRead for Watched<'_> {
+impl AsyncRead for WatchedStream<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -53,7 +53,7 @@ impl AsyncRead for Watched<'_> {
     }
 }
 
-impl AsyncWrite for Watched<'_> {
+impl AsyncWrite for WatchedStream<'_> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.watch(|stream| stream.poll_write(context, bytes))
     }

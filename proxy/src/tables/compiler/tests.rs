@@ -3,7 +3,7 @@
 use overlay_control::api::{FormerInstance, ProxyTables, SiteText, pool_key};
 use overlay_routes::closed;
 
-use super::Compiler;
+use super::TablesCompiler;
 use crate::testing::{Backend, Kind, OK, Proxy, Wire, serve, sleep_secs, until_idle};
 
 const ENDED: (u16, &str) = (502, "backend_closed");
@@ -142,7 +142,7 @@ async fn site_of_a_later_release_is_closed_and_a_stand_in_is_ignored() {
         let sites = texts.map(|text| SiteText { name: "web".to_owned(), text, scope: String::new() });
         let snapshot = ProxyTables { sites: Some(sites.into()), domain: "inner".to_owned(), ..ProxyTables::default() };
 
-        let tables = Compiler::default().compile(snapshot, &proxy.shared.tables.load(), 0);
+        let tables = TablesCompiler::default().compile(snapshot, &proxy.shared.tables.load(), 0);
         proxy.shared.activate(tables.into());
         assert_eq!(proxy.request("GET web", &[]).await.status(), status);
     }

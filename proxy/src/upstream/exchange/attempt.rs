@@ -5,26 +5,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::upstream::Ending;
+use crate::upstream::DrainLimits;
 use overlay_routes::Reason;
 use overlay_wire::service::Span;
 use tokio::time::{Instant, sleep_until};
 
-use super::failure::{AttemptResult, Failure};
+use super::failure::{AttemptFailure, AttemptResult};
 use super::send::send;
-use super::{Attempt, Call};
+use super::{CallAttempt, UpstreamCall};
 use crate::protocol::grpc;
-use crate::upstream::lease::{CLOSED_CLIENT_TIMEOUT, CLOSED_CLIENT_TIMEOUT_HTTP2, Lease};
+use crate::upstream::lease::{CLOSED_CLIENT_TIMEOUT, CLOSED_CLIENT_TIMEOUT_HTTP2, InstanceLease};
 
 /// How often a waiting request checks whether its instance still exists.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
-    let Attempt { call, began, .. } = *attempt;
+pub(super) async fn run(attempt: &CallAttempt<'_>, lease: &mut InstanceLease) -> AttemptResult {
+    let CallAttempt { call, began, .. } = *attempt;
     let instance = Arc::clone(&lease.instance);
     let mut client_closed_at = None;
     let mut drain_limits = None;
-    let first_check = Deadlines::new(call, began, call.started).attempt.min(began + CHECK_INTERVAL);
+    let first_check = AttemptDeadlines::new(call, began, call.started).attempt.min(began + CHECK_INTERVAL);
     let mut sending = pin!(send(attempt, lease));
     let mut timer = pin!(sleep_until(first_check));
 
@@ -40,20 +40,20 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
 
         if instance.ended.is_raised() {
             if !attempt.is_sent.load(Relaxed) {
-                break attempt.fail(Failure::Unsent, "the instance has ended");
+                break attempt.fail(AttemptFailure::Unsent, "the instance has ended");
             }
 
-            let drain_limits =
-                drain_limits.get_or_insert_with(|| Ending::new(&instance, call.rule.drain_timeout.map(Span::duration)));
+            let drain_limits = drain_limits
+                .get_or_insert_with(|| DrainLimits::new(&instance, call.rule.drain_timeout.map(Span::duration)));
             let active = call.content.progress().map_or(began, |progress| progress.last_read);
             if !instance.may_be_running.load(Relaxed) || drain_limits.deadline(active) <= Instant::now() {
-                break attempt.fail(Failure::Stale, "the instance has ended");
+                break attempt.fail(AttemptFailure::Stale, "the instance has ended");
             }
         }
         if attempt.has_client_closed() {
             let timeout = if call.speaks_http2() { CLOSED_CLIENT_TIMEOUT_HTTP2 } else { CLOSED_CLIENT_TIMEOUT };
             if client_closed_at.get_or_insert_with(Instant::now).elapsed() >= timeout {
-                break Failure::Client(Reason::ClientLeft);
+                break AttemptFailure::Client(Reason::ClientLeft);
             }
         }
 
@@ -66,11 +66,11 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
 
     // A faulty body breaks the connection too, and the instance is not to blame for that.
     let body_fault = call.content.progress().and_then(|progress| progress.fault);
-    Err(body_fault.map_or(failure, Failure::Client))
+    Err(body_fault.map_or(failure, AttemptFailure::Client))
 }
 
 /// Answers `Expect` for an instance that ignores it. In the mesh, the client copes with that as it does without one.
-fn invite_body(attempt: &Attempt<'_>) {
+fn invite_body(attempt: &CallAttempt<'_>) {
     if let Some(requester) = attempt.requester
         && requester.awaits_continue()
         && attempt.is_sent.load(Relaxed)
@@ -81,36 +81,40 @@ fn invite_body(attempt: &Attempt<'_>) {
 }
 
 /// Fails if time is up, and otherwise returns when to check again.
-fn check_deadlines(call: &Call<'_>, began: Instant) -> Result<Instant, Failure> {
+fn check_deadlines(call: &UpstreamCall<'_>, began: Instant) -> Result<Instant, AttemptFailure> {
     let now = Instant::now();
     let progress = call.content.progress();
     let waits_for_client = progress.is_some_and(|progress| progress.waits_for_client);
-    let deadlines = Deadlines::new(call, began, progress.map_or(call.started, |progress| progress.last_read));
+    let deadlines = AttemptDeadlines::new(call, began, progress.map_or(call.started, |progress| progress.last_read));
 
     if grpc::is_call(call.head)
         && grpc::timeout(&call.head.headers).is_some_and(|timeout| now - call.started >= timeout)
     {
-        return Err(Failure::Client(Reason::Timeout));
+        return Err(AttemptFailure::Client(Reason::Timeout));
     }
     if now >= deadlines.request {
-        return Err(if waits_for_client { Failure::Client(Reason::ClientSlow) } else { Failure::RequestTimeout });
+        return Err(if waits_for_client {
+            AttemptFailure::Client(Reason::ClientSlow)
+        } else {
+            AttemptFailure::RequestTimeout
+        });
     }
     if now >= deadlines.attempt && !waits_for_client {
-        return Err(Failure::AttemptTimeout);
+        return Err(AttemptFailure::AttemptTimeout);
     }
 
     let next_deadline = if now < deadlines.attempt { deadlines.attempt } else { deadlines.request };
     Ok(next_deadline.min(now + CHECK_INTERVAL))
 }
 
-struct Deadlines {
+struct AttemptDeadlines {
     request: Instant,
     /// Never later than the request's.
     attempt: Instant,
 }
 
-impl Deadlines {
-    fn new(call: &Call<'_>, began: Instant, last_progress: Instant) -> Self {
+impl AttemptDeadlines {
+    fn new(call: &UpstreamCall<'_>, began: Instant, last_progress: Instant) -> Self {
         // A gRPC server sends its head with its first message, so a quiet stream has none.
         let is_open_ended = call.rule.timeout.is_none() && grpc::is_call(call.head);
         let timeout = if is_open_ended { call.rule.idle_timeout() } else { call.rule.timeout() };

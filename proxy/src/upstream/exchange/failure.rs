@@ -5,14 +5,14 @@ use hyper::Response;
 use overlay_routes::Reason;
 use overlay_routes::balance::AttemptOutcome;
 
-use crate::protocol::Inbound;
+use crate::protocol::InboundBody;
 
 /// The response is boxed, because it is returned through many futures.
-pub(super) type AttemptResult = Result<Box<Response<Inbound>>, Failure>;
+pub(super) type AttemptResult = Result<Box<Response<InboundBody>>, AttemptFailure>;
 
 /// The end of an attempt without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum AttemptFailure {
     /// No connection could be opened.
     Unreachable(Reason),
     /// The connection ended before the instance began the request.
@@ -34,7 +34,7 @@ pub(super) enum Failure {
     Client(Reason),
 }
 
-impl Failure {
+impl AttemptFailure {
     pub(super) fn reason(self) -> Reason {
         match self {
             Self::Unreachable(reason) | Self::Client(reason) => reason,
@@ -51,19 +51,21 @@ pub(super) fn outcome(result: &AttemptResult) -> Option<AttemptOutcome> {
         Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(AttemptOutcome::Failed),
         Ok(_) => Some(AttemptOutcome::Answered),
         // One rule's wrong TLS settings or protocol must not take the instance from the others.
-        Err(Failure::Unreachable(Reason::BackendTls | Reason::BackendClosed | Reason::Timeout)) => {
+        Err(AttemptFailure::Unreachable(Reason::BackendTls | Reason::BackendClosed | Reason::Timeout)) => {
             Some(AttemptOutcome::Failed)
         }
-        Err(Failure::Unreachable(_)) => Some(AttemptOutcome::Unreachable),
-        Err(Failure::Unsent | Failure::Stale | Failure::Expired | Failure::Client(_)) => None,
+        Err(AttemptFailure::Unreachable(_)) => Some(AttemptOutcome::Unreachable),
+        Err(AttemptFailure::Unsent | AttemptFailure::Stale | AttemptFailure::Expired | AttemptFailure::Client(_)) => {
+            None
+        }
         // A gRPC server cancels a call at the client's own deadline.
-        Err(Failure::Reset(h2::Reason::CANCEL)) => None,
+        Err(AttemptFailure::Reset(h2::Reason::CANCEL)) => None,
         Err(
-            Failure::Broken
-            | Failure::Reset(_)
-            | Failure::AttemptTimeout
-            | Failure::RequestTimeout
-            | Failure::InvalidResponse,
+            AttemptFailure::Broken
+            | AttemptFailure::Reset(_)
+            | AttemptFailure::AttemptTimeout
+            | AttemptFailure::RequestTimeout
+            | AttemptFailure::InvalidResponse,
         ) => Some(AttemptOutcome::Failed),
     }
 }

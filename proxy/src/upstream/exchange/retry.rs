@@ -10,12 +10,12 @@ use std::time::Duration;
 use overlay_routes::Reason;
 use overlay_routes::balance::AttemptOutcome;
 
-use super::Call;
-use super::failure::{AttemptResult, Failure, outcome};
+use super::UpstreamCall;
+use super::failure::{AttemptFailure, AttemptResult, outcome};
 use crate::clock::now_ms;
-use crate::upstream::connections::Reuse;
-use crate::upstream::lease::Lease;
-use crate::upstream::pool::Instance;
+use crate::upstream::connections::ReusePolicy;
+use crate::upstream::lease::InstanceLease;
+use crate::upstream::pool::UpstreamInstance;
 
 /// The most attempts that reach no instance.
 const MAX_UNSENT: usize = 4;
@@ -27,21 +27,21 @@ const PAUSE: Duration = Duration::from_millis(60);
 
 /// The failed attempts of one request.
 #[derive(Default)]
-pub(super) struct Retries {
+pub(super) struct RetryState {
     tried: Vec<SocketAddr>,
     /// The number of attempts that no instance has received.
     unsent: u8,
 }
 
 /// The next attempt.
-pub(super) struct Retry {
-    pub(super) instance: Arc<Instance>,
+pub(super) struct NextAttempt {
+    pub(super) instance: Arc<UpstreamInstance>,
     pub(super) pause: Option<Duration>,
 }
 
-impl Retries {
+impl RetryState {
     /// Counts an attempt for or against its instance, and returns whether that has ejected it.
-    pub(super) fn update_health(&self, lease: &Lease, result: &AttemptResult) -> bool {
+    pub(super) fn update_health(&self, lease: &InstanceLease, result: &AttemptResult) -> bool {
         match outcome(result) {
             // A success needs no time, which saves reading the clock.
             Some(AttemptOutcome::Answered) => lease.note(AttemptOutcome::Answered, 0),
@@ -52,21 +52,21 @@ impl Retries {
     }
 
     /// Decides whether an attempt can risk a connection that the instance may be closing.
-    pub(super) fn reuse(&self, call: &Call<'_>, attempts: u8) -> Reuse {
-        let can_repeat =
-            call.content.upload().is_none() && rule_allows_retry(call, &Err(Failure::Expired), attempts - self.unsent);
-        if can_repeat && attempts == 1 { Reuse::Any } else { Reuse::OnlyFresh }
+    pub(super) fn reuse(&self, call: &UpstreamCall<'_>, attempts: u8) -> ReusePolicy {
+        let can_repeat = call.content.upload().is_none()
+            && rule_allows_retry(call, &Err(AttemptFailure::Expired), attempts - self.unsent);
+        if can_repeat && attempts == 1 { ReusePolicy::Any } else { ReusePolicy::OnlyFresh }
     }
 
     /// Plans the attempt that follows one to `address`; `None` if its result is final.
     pub(super) fn next(
         &mut self,
-        call: &Call<'_>,
+        call: &UpstreamCall<'_>,
         address: SocketAddr,
         result: &AttemptResult,
         attempts: u8,
-    ) -> Option<Retry> {
-        let was_received = !matches!(result, Err(Failure::Unreachable(_) | Failure::Unsent));
+    ) -> Option<NextAttempt> {
+        let was_received = !matches!(result, Err(AttemptFailure::Unreachable(_) | AttemptFailure::Unsent));
         let is_allowed = if was_received {
             rule_allows_retry(call, result, attempts - self.unsent)
         } else {
@@ -85,32 +85,36 @@ impl Retries {
         let mut pause = None;
         if self.tried.contains(&instance.address) {
             // A pause does not cure this. A silent host may only be restarting its daemon.
-            if matches!(result, Err(Failure::Unreachable(Reason::BackendTls))) {
+            if matches!(result, Err(AttemptFailure::Unreachable(Reason::BackendTls))) {
                 return None;
             }
             pause = Some(PAUSE * u32::from(attempts));
         }
 
         // An idle timeout is not a sign of overload, and the next attempt cannot meet one.
-        if was_received && !matches!(result, Err(Failure::Expired)) {
+        if was_received && !matches!(result, Err(AttemptFailure::Expired)) {
             if !call.pool.budget.spend() {
                 return None;
             }
             let backoff = call.rule.retry.as_ref().and_then(|retry| retry.backoff);
             pause = pause.max(backoff.map(|backoff| backoff.duration().min(call.rule.timeout())));
         }
-        Some(Retry { instance, pause })
+        Some(NextAttempt { instance, pause })
     }
 }
 
 /// Whether a request may be sent again after instances have received it this many times.
-fn rule_allows_retry(call: &Call<'_>, result: &AttemptResult, times_received: u8) -> bool {
+fn rule_allows_retry(call: &UpstreamCall<'_>, result: &AttemptResult, times_received: u8) -> bool {
     let retry = call.rule.retry.as_deref();
     let is_retriable = match result {
         Ok(response) => retry.is_some_and(|retry| retry.statuses.contains(&response.status().as_u16())),
         Err(failure) => matches!(
             failure,
-            Failure::Broken | Failure::Stale | Failure::Expired | Failure::Reset(_) | Failure::AttemptTimeout
+            AttemptFailure::Broken
+                | AttemptFailure::Stale
+                | AttemptFailure::Expired
+                | AttemptFailure::Reset(_)
+                | AttemptFailure::AttemptTimeout
         ),
     };
 

@@ -13,27 +13,27 @@ use overlay_routes::headers::remove_connection_headers;
 use overlay_routes::normalise::tokens;
 use overlay_routes::rule::UpstreamProtocol;
 
-use super::failure::{AttemptResult, Failure};
-use super::{Attempt, Call};
-use crate::protocol::Inbound;
-use crate::stream::Stream;
-use crate::upstream::lease::Lease;
+use super::failure::{AttemptFailure, AttemptResult};
+use super::{CallAttempt, UpstreamCall};
+use crate::protocol::InboundBody;
+use crate::stream::MaybeTlsStream;
+use crate::upstream::lease::InstanceLease;
 use crate::upstream::logins;
 
 /// The most passes of one request to URLs. A router may lead a URL back here, which no plan shows.
 const MAX_PASSES: usize = 4;
 
 /// Sends the request once.
-pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+pub(super) async fn send(attempt: &CallAttempt<'_>, lease: &mut InstanceLease) -> AttemptResult {
     let call = attempt.call;
     if call.transport.is_to_url && url_passes(&call.head.headers) >= MAX_PASSES {
-        return Err(attempt.fail(Failure::Client(Reason::ConnectFailed), "the URL leads back to the proxy"));
+        return Err(attempt.fail(AttemptFailure::Client(Reason::ConnectFailed), "the URL leads back to the proxy"));
     }
 
     let mut response = if call.speaks_http2() {
         Box::pin(http2::send(attempt, lease)).await?
     } else if call.head.method == Method::CONNECT && call.head.version == Version::HTTP_2 {
-        return Err(Failure::Client(Reason::NoConnect));
+        return Err(AttemptFailure::Client(Reason::NoConnect));
     } else {
         http1::send(attempt, lease).await?
     };
@@ -41,17 +41,21 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     if logins::are_bound(response.headers()) {
         lease.note_bound_logins();
     }
-    normalise_response(call, &mut response).map_err(|cause| attempt.fail(Failure::InvalidResponse, cause))?;
+    normalise_response(call, &mut response).map_err(|cause| attempt.fail(AttemptFailure::InvalidResponse, cause))?;
     Ok(response)
 }
 
-async fn connect(attempt: &Attempt<'_>, lease: &Lease, protocol: UpstreamProtocol) -> Result<Stream, Failure> {
-    let Call { transport, downstream, .. } = attempt.call;
+async fn connect(
+    attempt: &CallAttempt<'_>,
+    lease: &InstanceLease,
+    protocol: UpstreamProtocol,
+) -> Result<MaybeTlsStream, AttemptFailure> {
+    let UpstreamCall { transport, downstream, .. } = attempt.call;
     let opened = transport.open(lease.address(), protocol, downstream.addresses).await;
-    opened.map_err(|error| attempt.fail(Failure::Unreachable(error.reason), error.cause))
+    opened.map_err(|error| attempt.fail(AttemptFailure::Unreachable(error.reason), error.cause))
 }
 
-fn copy_request<B>(call: &Call<'_>, body: B) -> Request<B> {
+fn copy_request<B>(call: &UpstreamCall<'_>, body: B) -> Request<B> {
     let mut request = Request::new(body);
     *request.method_mut() = call.head.method.clone();
     *request.uri_mut() = call.head.uri.clone();
@@ -71,7 +75,7 @@ fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'sta
 }
 
 /// Refuses an upgrade that nobody asked for and ambiguous framing, and removes what concerns only this hop.
-fn normalise_response(call: &Call<'_>, response: &mut Response<Inbound>) -> Result<(), &'static str> {
+fn normalise_response(call: &UpstreamCall<'_>, response: &mut Response<InboundBody>) -> Result<(), &'static str> {
     let is_switching = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let names_protocols = is_switching || response.status() == StatusCode::UPGRADE_REQUIRED;
     *response.version_mut() = Version::HTTP_11;

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use crate::certificates::dns::message::{Message, Name, parse_name};
+use crate::certificates::dns::message::{DnsMessage, DomainName, parse_name};
 use crate::socket::memory;
 
 pub(super) const RESOLVER: &str = "192.0.2.53:53";
@@ -64,7 +64,7 @@ pub(super) fn start(world: &Arc<Mutex<World>>) {
                 let mut bytes = vec![0; length.into()];
                 pipe.read_exact(&mut bytes).await.unwrap();
 
-                let response = world.lock().respond(server, Message::from_octets(bytes).unwrap());
+                let response = world.lock().respond(server, DnsMessage::from_octets(bytes).unwrap());
                 let _ = pipe.write_all(&[&(response.len() as u16).to_be_bytes(), &response[..]].concat()).await;
             }
         });
@@ -81,7 +81,7 @@ impl World {
         self.texts.retain(|text| text.name != name || text.value != value);
     }
 
-    fn respond(&mut self, server: &str, mut request: Message) -> Vec<u8> {
+    fn respond(&mut self, server: &str, mut request: DnsMessage) -> Vec<u8> {
         let key = Key::new(Algorithm::Sha1, b"secret", "acme".parse().unwrap(), None, None).unwrap();
         let transaction = match ServerTransaction::request(&&key, &mut request, Time48::now()) {
             Ok(transaction) => transaction,
@@ -100,7 +100,7 @@ impl World {
         response.finish()
     }
 
-    fn update(&mut self, request: &Message) -> AdditionalBuilder<Vec<u8>> {
+    fn update(&mut self, request: &DnsMessage) -> AdditionalBuilder<Vec<u8>> {
         for record in request.authority().unwrap().limit_to::<Txt<_>>().flatten() {
             let name = record.owner().to_string();
             assert_eq!(zone_of(&name).unwrap(), request.sole_question().unwrap().qname().to_string());
@@ -111,7 +111,7 @@ impl World {
         MessageBuilder::new_vec().start_answer(request, Rcode::NOERROR).unwrap().additional()
     }
 
-    fn answer(&mut self, server: &str, request: &Message) -> AdditionalBuilder<Vec<u8>> {
+    fn answer(&mut self, server: &str, request: &DnsMessage) -> AdditionalBuilder<Vec<u8>> {
         let question = request.sole_question().unwrap();
         let owner = question.qname().to_vec();
         let asked = owner.to_string();
@@ -167,7 +167,7 @@ impl World {
     }
 }
 
-fn name(text: &str) -> Name {
+fn name(text: &str) -> DomainName {
     parse_name(text).unwrap()
 }
 

@@ -14,15 +14,15 @@ use overlay_routes::rule::UpstreamProtocol;
 
 use super::{connect, copy_request, root_cause};
 use crate::clock::{ms_at, now_ms};
-use crate::protocol::Inbound;
+use crate::protocol::InboundBody;
 use crate::upstream::connections::LastUse;
-use crate::upstream::exchange::Attempt;
-use crate::upstream::exchange::failure::{AttemptResult, Failure};
+use crate::upstream::exchange::CallAttempt;
+use crate::upstream::exchange::failure::{AttemptFailure, AttemptResult};
 use crate::upstream::http1::{Http1Connection, NameCase};
-use crate::upstream::lease::Lease;
-use crate::upstream::upload::Payload;
+use crate::upstream::lease::InstanceLease;
+use crate::upstream::upload::AttemptPayload;
 
-pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+pub(super) async fn send(attempt: &CallAttempt<'_>, lease: &mut InstanceLease) -> AttemptResult {
     let call = attempt.call;
     let transport_id = call.transport.id;
     let is_pooled = !call.transport.sends_proxy_header;
@@ -34,15 +34,15 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     let idle =
         if is_pooled { lease.connections().take_idle(transport_id, name_case, attempt.reuse, began_ms) } else { None };
     let failure_if_closed = match &idle {
-        Some(idle) if idle.is_fresh(began_ms) => Failure::Stale,
-        Some(_) => Failure::Expired,
-        None => Failure::Broken,
+        Some(idle) if idle.is_fresh(began_ms) => AttemptFailure::Stale,
+        Some(_) => AttemptFailure::Expired,
+        None => AttemptFailure::Broken,
     };
     let mut connection = match idle {
         Some(idle) => idle.connection,
         None => Box::pin(open(attempt, lease, name_case)).await?,
     };
-    connection.sender.ready().await.map_err(|_| Failure::Unsent)?;
+    connection.sender.ready().await.map_err(|_| AttemptFailure::Unsent)?;
 
     let request_version = version_to_send(call.head);
     attempt.is_sent.store(true, Relaxed);
@@ -59,10 +59,12 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     });
 
     let response = result.await.map_err(|mut error| match error.take_message() {
-        Some(_) => explain_close(attempt, Failure::Unsent, error.error()),
-        None if error.error().is_parse() => attempt.fail(Failure::InvalidResponse, explain_invalid(error.error())),
-        None if attempt.has_client_closed() && failure_if_closed != Failure::Expired => {
-            Failure::Client(Reason::ClientLeft)
+        Some(_) => explain_close(attempt, AttemptFailure::Unsent, error.error()),
+        None if error.error().is_parse() => {
+            attempt.fail(AttemptFailure::InvalidResponse, explain_invalid(error.error()))
+        }
+        None if attempt.has_client_closed() && failure_if_closed != AttemptFailure::Expired => {
+            AttemptFailure::Client(Reason::ClientLeft)
         }
         None => explain_close(attempt, failure_if_closed, error.error()),
     })?;
@@ -77,12 +79,16 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
         lease.last_use = Some(LastUse { transport_id, responded_ms: now_ms() });
     }
     lease.http1 = Some(connection);
-    Ok(Box::new(response.map(Inbound::http1)))
+    Ok(Box::new(response.map(InboundBody::http1)))
 }
 
-async fn open(attempt: &Attempt<'_>, lease: &Lease, name_case: NameCase) -> Result<Http1Connection, Failure> {
+async fn open(
+    attempt: &CallAttempt<'_>,
+    lease: &InstanceLease,
+    name_case: NameCase,
+) -> Result<Http1Connection, AttemptFailure> {
     let stream = connect(attempt, lease, UpstreamProtocol::Http1).await?;
-    Http1Connection::open(stream, name_case).await.map_err(|_| Failure::Unsent)
+    Http1Connection::open(stream, name_case).await.map_err(|_| AttemptFailure::Unsent)
 }
 
 fn version_to_send(head: &Parts) -> Version {
@@ -94,7 +100,7 @@ fn version_to_send(head: &Parts) -> Version {
     }
 }
 
-fn build_request(attempt: &Attempt<'_>, version: Version) -> Request<Payload> {
+fn build_request(attempt: &CallAttempt<'_>, version: Version) -> Request<AttemptPayload> {
     let head = attempt.call.head;
     let mut request = copy_request(attempt.call, attempt.call.content.payload());
     // The extensions have the case of the fields' names.
@@ -130,12 +136,12 @@ fn explain_invalid(error: &hyper::Error) -> String {
     format!("its response is not HTTP/1.1 ({error}); if it speaks TLS or HTTP/2, set `tls` or `protocol`")
 }
 
-fn explain_close(attempt: &Attempt<'_>, failure: Failure, error: &hyper::Error) -> Failure {
+fn explain_close(attempt: &CallAttempt<'_>, failure: AttemptFailure, error: &hyper::Error) -> AttemptFailure {
     let cause = root_cause(error);
     match cause.downcast_ref().and_then(|error| attempt.call.transport.explain_late_refusal(error)) {
         // A connection that has served a request before is past its handshake, so this one may have been received.
-        Some(refusal) if matches!(failure, Failure::Unsent | Failure::Broken) => {
-            attempt.fail(Failure::Unreachable(Reason::BackendTls), refusal)
+        Some(refusal) if matches!(failure, AttemptFailure::Unsent | AttemptFailure::Broken) => {
+            attempt.fail(AttemptFailure::Unreachable(Reason::BackendTls), refusal)
         }
         _ => attempt.fail(failure, cause),
     }

@@ -16,19 +16,19 @@ use tokio::time::timeout;
 
 use super::{connect, copy_request};
 use crate::clock::now_ms;
-use crate::protocol::Inbound;
-use crate::protocol::http2::{BodySender, Interruption, remove_connection_fields, reset_code};
-use crate::upstream::exchange::failure::{AttemptResult, Failure};
-use crate::upstream::exchange::{Attempt, Call};
+use crate::protocol::InboundBody;
+use crate::protocol::http2::{BodySender, SendInterruption, remove_connection_fields, reset_code};
+use crate::upstream::exchange::failure::{AttemptFailure, AttemptResult};
+use crate::upstream::exchange::{CallAttempt, UpstreamCall};
 use crate::upstream::http2::Http2Connection;
-use crate::upstream::lease::Lease;
-use crate::upstream::task::Task;
-use crate::upstream::upload::Payload;
+use crate::upstream::lease::InstanceLease;
+use crate::upstream::task::OwnedTask;
+use crate::upstream::upload::AttemptPayload;
 
 /// The wait for an instance's first frame.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
+pub(super) async fn send(attempt: &CallAttempt<'_>, lease: &mut InstanceLease) -> AttemptResult {
     let call = attempt.call;
     let request = build_request(call)?;
     let connection = match lease.connections().take_stream(call.transport.id, now_ms()) {
@@ -42,7 +42,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     let payload = call.content.payload();
     let Ok((mut pending, stream)) = sender.send_request(request, payload.is_end_stream()) else {
         lease.retire_http2_connection();
-        return Err(Failure::Unsent);
+        return Err(AttemptFailure::Unsent);
     };
     attempt.is_sent.store(true, Relaxed);
 
@@ -64,20 +64,20 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     });
     let (head, stream) = response.await.map_err(|error| classify(attempt, lease, &error))?.into_parts();
 
-    lease.upload = upload.map(Task::spawn);
-    let body = Inbound::http2(stream, &head.headers, &consumption);
+    lease.upload = upload.map(OwnedTask::spawn);
+    let body = InboundBody::http2(stream, &head.headers, &consumption);
     Ok(Box::new(Response::from_parts(head, body)))
 }
 
-async fn send_body(mut sender: BodySender, mut payload: Payload) {
+async fn send_body(mut sender: BodySender, mut payload: AttemptPayload) {
     match sender.send(&mut payload).await {
-        Err(Interruption::Body(_)) => sender.break_off(h2::Reason::CANCEL).await,
-        Ok(()) | Err(Interruption::Peer | Interruption::Stalled) => {}
+        Err(SendInterruption::Body(_)) => sender.break_off(h2::Reason::CANCEL).await,
+        Ok(()) | Err(SendInterruption::Peer | SendInterruption::Stalled) => {}
     }
 }
 
 /// Opens a connection, unless another request does so first.
-async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Arc<Http2Connection>, Failure> {
+async fn open(attempt: &CallAttempt<'_>, lease: &InstanceLease) -> Result<Arc<Http2Connection>, AttemptFailure> {
     let transport_id = attempt.call.transport.id;
     let connections = lease.connections();
     let was_unreachable = lease.reachability().is_unreachable(now_ms());
@@ -88,24 +88,27 @@ async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Arc<Http2Connectio
     }
     // The requests that have queued behind a failed attempt do not each wait for their own.
     if !was_unreachable && lease.reachability().is_unreachable(now_ms()) {
-        return Err(Failure::Unreachable(Reason::ConnectFailed));
+        return Err(AttemptFailure::Unreachable(Reason::ConnectFailed));
     }
 
     let stream = connect(attempt, lease, UpstreamProtocol::Http2).await?;
     let Ok(opened) = timeout(SETTINGS_TIMEOUT, Http2Connection::open(stream)).await else {
         let cause = "it accepts connections, but does not begin HTTP/2";
-        return Err(attempt.fail(Failure::Unreachable(Reason::Timeout), cause));
+        return Err(attempt.fail(AttemptFailure::Unreachable(Reason::Timeout), cause));
     };
     let connection = opened.map_err(|error| {
-        let failure =
-            if error.is_library() { Failure::InvalidResponse } else { Failure::Unreachable(Reason::BackendClosed) };
+        let failure = if error.is_library() {
+            AttemptFailure::InvalidResponse
+        } else {
+            AttemptFailure::Unreachable(Reason::BackendClosed)
+        };
         attempt.fail(failure, format!("it has not begun HTTP/2 ({error}); check `protocol` and `tls`"))
     })?;
     Ok(connections.add_multiplexed(transport_id, connection))
 }
 
 /// Classifies an error, and retires a connection that the instance is closing.
-fn classify(attempt: &Attempt<'_>, lease: &Lease, error: &h2::Error) -> Failure {
+fn classify(attempt: &CallAttempt<'_>, lease: &InstanceLease, error: &h2::Error) -> AttemptFailure {
     let is_closing = error.is_go_away() && error.is_remote();
     if is_closing {
         lease.retire_http2_connection();
@@ -113,17 +116,17 @@ fn classify(attempt: &Attempt<'_>, lease: &Lease, error: &h2::Error) -> Failure 
 
     let code = error.reason();
     let failure = if code == Some(h2::Reason::REFUSED_STREAM) || is_closing && code == Some(h2::Reason::NO_ERROR) {
-        Failure::Unsent
+        AttemptFailure::Unsent
     } else if error.is_library() {
-        Failure::InvalidResponse
+        AttemptFailure::InvalidResponse
     } else {
-        reset_code(error).map_or(Failure::Broken, Failure::Reset)
+        reset_code(error).map_or(AttemptFailure::Broken, AttemptFailure::Reset)
     };
     attempt.fail(failure, error)
 }
 
 /// HTTP/2 carries scheme and host in the target.
-fn build_request(call: &Call<'_>) -> Result<Request<()>, Failure> {
+fn build_request(call: &UpstreamCall<'_>) -> Result<Request<()>, AttemptFailure> {
     let mut request = copy_request(call, ());
     remove_connection_fields(request.headers_mut());
     let host = request.headers_mut().remove(header::HOST);
@@ -137,6 +140,6 @@ fn build_request(call: &Call<'_>) -> Result<Request<()>, Failure> {
     if call.head.method != Method::CONNECT {
         target.scheme = Some(if call.transport.is_secure() { Scheme::HTTPS } else { Scheme::HTTP });
     }
-    *request.uri_mut() = Uri::from_parts(target).map_err(|_| Failure::Client(Reason::BadHost))?;
+    *request.uri_mut() = Uri::from_parts(target).map_err(|_| AttemptFailure::Client(Reason::BadHost))?;
     Ok(request)
 }
