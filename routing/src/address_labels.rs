@@ -12,6 +12,9 @@ use std::sync::Arc;
 use overlay_wire::gossip::Labels;
 use overlay_wire::{HostId, Prefix};
 
+#[doc(hidden)]
+pub use crate::former_names::address_labels::*;
+
 /// The known labels of one host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLabels {
@@ -28,14 +31,14 @@ impl HostLabels {
 
 /// The known labels of all overlay addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Identities {
+pub struct AddressLabels {
     /// By host; `None` is this one. No address is under two hosts.
     hosts: BTreeMap<Option<HostId>, Arc<HostLabels>>,
     /// Members' container ranges, and local addresses whose labels are pending, in ascending order.
     uncertain: Vec<Prefix>,
 }
 
-impl Identities {
+impl AddressLabels {
     /// Combines the labels of all hosts; `uncertain` lists the prefixes that hold members' containers.
     #[must_use]
     pub fn new(hosts: BTreeMap<Option<HostId>, Arc<HostLabels>>, mut uncertain: Vec<Prefix>) -> Self {
@@ -100,7 +103,7 @@ mod tests {
             (None, host(&[("10.42.1.4", &web)])),
             (Some(HostId([2; 16])), host(&[("10.42.2.4", &Arc::default()), ("10.42.2.5", &web)])),
         ]);
-        let address_labels = Identities::new(hosts, vec!["10.42.2.0/24".parse().expect("a prefix in a test")]);
+        let address_labels = AddressLabels::new(hosts, vec!["10.42.2.0/24".parse().expect("a prefix in a test")]);
         assert_eq!(address_labels.labels(ip("10.42.2.5")), Some(web));
         assert_eq!(address_labels.labels(ip("10.42.2.4")), Some(Arc::default()), "it has none");
         assert_eq!(address_labels.labels(ip("10.42.2.6")), None, "nobody has spoken of it");

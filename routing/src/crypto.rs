@@ -23,11 +23,11 @@ pub(crate) const INTRODUCE_SIGNATURE_DOMAIN: &[u8] = b"overlay introduce signatu
 const KEY_PROOF_DOMAIN: &[u8] = b"overlay wireguard proof v1\0";
 
 /// A 32-byte symmetric key, wiped when dropped.
-pub(crate) type Key = Zeroizing<[u8; 32]>;
+pub(crate) type SymmetricKey = Zeroizing<[u8; 32]>;
 
 /// One direction of a pair: its sender, its receiver and their box keys.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Direction<'a> {
+pub(crate) struct ChannelDirection<'a> {
     pub(crate) cluster: &'a [u8; 32],
     pub(crate) from: HostId,
     pub(crate) to: HostId,
@@ -35,9 +35,9 @@ pub(crate) struct Direction<'a> {
     pub(crate) to_box: [u8; 32],
 }
 
-impl Direction<'_> {
+impl ChannelDirection<'_> {
     /// The key that seals this direction.
-    pub(crate) fn seal_key(&self, shared: &SharedSecret) -> Key {
+    pub(crate) fn seal_key(&self, shared: &SharedSecret) -> SymmetricKey {
         self.derive(SEAL_DOMAIN, shared)
     }
 
@@ -52,7 +52,7 @@ impl Direction<'_> {
         u32::from_be_bytes([key[0], key[1], key[2], key[3]])
     }
 
-    fn derive(&self, domain: &[u8], shared: &SharedSecret) -> Key {
+    fn derive(&self, domain: &[u8], shared: &SharedSecret) -> SymmetricKey {
         kdf(shared.as_bytes(), &[domain, self.cluster, &self.from.0, &self.to.0, &self.from_box, &self.to_box])
     }
 }
@@ -77,7 +77,7 @@ impl IntroduceKeys {
     }
 
     /// The key that seals the INTRODUCE.
-    pub(crate) fn introduce_key(&self, cluster: &[u8; 32], responder: HostId, ephemeral: &[u8; 32]) -> Key {
+    pub(crate) fn introduce_key(&self, cluster: &[u8; 32], responder: HostId, ephemeral: &[u8; 32]) -> SymmetricKey {
         kdf(self.shared.as_bytes(), &[INTRODUCE_DOMAIN, cluster, &responder.0, ephemeral])
     }
 
@@ -87,7 +87,7 @@ impl IntroduceKeys {
     }
 
     /// The key that seals the answer: bound to both identities, the INTRODUCE, and the responder's box key.
-    pub(crate) fn ack_key(&self, transcript: &AckTranscript<'_>, box_shared: &SharedSecret) -> Key {
+    pub(crate) fn ack_key(&self, transcript: &AckTranscript<'_>, box_shared: &SharedSecret) -> SymmetricKey {
         let chain = kdf(
             self.shared.as_bytes(),
             &[
@@ -131,7 +131,7 @@ pub(crate) fn diffie_hellman(secret: &StaticSecret, public: &PublicKey) -> Optio
 }
 
 /// Seals `content` and returns `header` followed by the ciphertext.
-pub(crate) fn seal(key: &Key, nonce: &[u8; 24], header: Vec<u8>, content: &[u8]) -> Vec<u8> {
+pub(crate) fn seal(key: &SymmetricKey, nonce: &[u8; 24], header: Vec<u8>, content: &[u8]) -> Vec<u8> {
     let cipher = XChaCha20Poly1305::new((&**key).into());
     let ciphertext = cipher
         .encrypt(XNonce::from_slice(nonce), Payload { msg: content, aad: &header })
@@ -143,16 +143,16 @@ pub(crate) fn seal(key: &Key, nonce: &[u8; 24], header: Vec<u8>, content: &[u8])
 
 /// The sealed part of a datagram as it came in.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sealed<'a> {
+pub(crate) struct SealedPayload<'a> {
     /// Everything before the ciphertext; authenticated with it.
     pub(crate) header: &'a [u8],
     pub(crate) nonce: [u8; 24],
     pub(crate) ciphertext: &'a [u8],
 }
 
-impl Sealed<'_> {
+impl SealedPayload<'_> {
     /// Opens the ciphertext; `None` when it does not authenticate.
-    pub(crate) fn open(&self, key: &Key) -> Option<Zeroizing<Vec<u8>>> {
+    pub(crate) fn open(&self, key: &SymmetricKey) -> Option<Zeroizing<Vec<u8>>> {
         let cipher = XChaCha20Poly1305::new((&**key).into());
         let payload = Payload { msg: self.ciphertext, aad: self.header };
         cipher.decrypt(XNonce::from_slice(&self.nonce), payload).ok().map(Zeroizing::new)
@@ -163,13 +163,13 @@ impl Sealed<'_> {
     }
 }
 
-pub(crate) fn kdf(key: &[u8; 32], parts: &[&[u8]]) -> Key {
+pub(crate) fn kdf(key: &[u8; 32], parts: &[&[u8]]) -> SymmetricKey {
     let mut mac = <Blake2sMac256 as blake2::digest::KeyInit>::new(key.into());
     parts.iter().for_each(|part| mac.update(part));
     Zeroizing::new(mac.finalize().into_bytes().into())
 }
 
-pub(crate) fn first_eight(key: &Key) -> [u8; 8] {
+pub(crate) fn first_eight(key: &SymmetricKey) -> [u8; 8] {
     let mut tag = [0; 8];
     tag.copy_from_slice(&key[..8]);
     tag

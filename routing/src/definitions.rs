@@ -1,6 +1,6 @@
 //! The store of everything that administrators define for the whole cluster.
 //!
-//! Every member holds all definitions. Each key has a [`Register`] with the active version, and with the versions that it has
+//! Every member holds all definitions. Each key has a [`VersionRegister`] with the active version, and with the versions that it has
 //! overwritten unknowingly. Merging does not depend on the order of arrival, so hosts that have seen the same versions agree.
 //!
 //! [`Definitions`] is a snapshot that is cheap to clone. [`Gossip`](crate::gossip::Gossip) owns the live copy and exchanges it.
@@ -22,25 +22,28 @@ use std::sync::Arc;
 
 use overlay_wire::definition::{Key, Kind};
 
-pub(crate) use self::edit::Editor;
-pub use self::edit::{Edit, EditError, Verdict};
-pub use self::entry::{Entry, has_trial};
+pub(crate) use self::edit::DefinitionEditor;
+pub use self::edit::{DefinitionEdit, EditError, TrialVerdict};
+pub use self::entry::{DefinitionEntry, has_trial};
 pub(crate) use self::entry::{LAPSED, TrialTimes};
-pub use self::file::FileError;
+pub use self::file::DefinitionFileError;
 pub use self::history::TrialStage;
-pub use self::import::Import;
-pub(crate) use self::index::Index;
-pub use self::register::Register;
-pub(crate) use self::replica::{MAX_STORED_BYTES, Replica};
-pub(crate) use self::signers::{Scope, Signer, Signers, SigningKey};
+pub use self::import::ImportedVersion;
+pub(crate) use self::index::VersionIndex;
+pub use self::register::VersionRegister;
+pub(crate) use self::replica::{DefinitionReplica, MAX_STORED_BYTES};
+pub(crate) use self::signers::{DefinitionSigner, DefinitionSigners, SignerScope, SigningKey};
+
+#[doc(hidden)]
+pub use crate::former_names::definitions::*;
 
 /// The registers of one kind, by name.
-type Table = BTreeMap<String, Register>;
+type RegisterTable = BTreeMap<String, VersionRegister>;
 
 /// The definitions that a host knows at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Definitions {
-    tables: BTreeMap<Kind, Arc<Table>>,
+    tables: BTreeMap<Kind, Arc<RegisterTable>>,
     /// Whether a member was last known to run a release without this store. A restarted host relies on it until it knows better.
     has_older_members: bool,
 }
@@ -54,14 +57,14 @@ impl Definitions {
 
     /// Returns the versions of a key.
     #[must_use]
-    pub fn register(&self, key: &Key) -> Option<&Register> {
+    pub fn register(&self, key: &Key) -> Option<&VersionRegister> {
         self.tables.get(&key.kind)?.get(&key.name)
     }
 
     /// Returns the active version, which may be a removal.
     #[must_use]
-    pub fn current(&self, key: &Key) -> Option<&Arc<Entry>> {
-        self.register(key).map(Register::current)
+    pub fn current(&self, key: &Key) -> Option<&Arc<DefinitionEntry>> {
+        self.register(key).map(VersionRegister::current)
     }
 
     /// Returns the active text at a time.
@@ -71,8 +74,8 @@ impl Definitions {
     }
 
     /// Returns the active versions of one kind by name, including removals.
-    pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Arc<Entry>> {
-        self.tables.get(&kind).into_iter().flat_map(|table| table.values()).map(Register::current)
+    pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
+        self.tables.get(&kind).into_iter().flat_map(|table| table.values()).map(VersionRegister::current)
     }
 
     /// Whether two snapshots have the same versions of a kind. This is quick unless they differ.
@@ -88,8 +91,8 @@ impl Definitions {
     }
 
     /// Returns the active versions of all kinds, including removals.
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Entry>> {
-        self.registers().map(Register::current)
+    pub fn all(&self) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
+        self.registers().map(VersionRegister::current)
     }
 
     /// Ends the trials whose time is over, for good. Gossip does this by itself for its own copy.
@@ -109,8 +112,8 @@ impl Definitions {
     }
 
     /// Returns the versions of each key that changes if the trials get these ends, which are by id.
-    fn retimed(&self, ends: &BTreeMap<u64, u64>) -> Vec<(Key, Vec<Arc<Entry>>)> {
-        let new_end = |entry: &Entry| {
+    fn retimed(&self, ends: &BTreeMap<u64, u64>) -> Vec<(Key, Vec<Arc<DefinitionEntry>>)> {
+        let new_end = |entry: &DefinitionEntry| {
             let trial = entry.trial_times()?;
             ends.get(&trial.id).copied().filter(|end_ms| *end_ms != trial.end_ms)
         };
@@ -128,33 +131,33 @@ impl Definitions {
 
     fn set_trial_ends(&mut self, ends: &BTreeMap<u64, u64>) {
         for (key, entries) in self.retimed(ends) {
-            self.set(&key, Register::merge(entries, |entry| entry.signature().is_some()));
+            self.set(&key, VersionRegister::merge(entries, |entry| entry.signature().is_some()));
         }
     }
 
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.
-    pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
+    pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
         let lost = self.registers().flat_map(move |register| register.lost(now_ms));
         lost.filter(|entry| entry.key().kind != Kind::HORIZON)
     }
 
     /// Returns the versions of each key.
-    pub fn registers(&self) -> impl Iterator<Item = &Register> {
+    pub fn registers(&self) -> impl Iterator<Item = &VersionRegister> {
         self.tables.values().flat_map(|table| table.values())
     }
 
     /// Returns all versions, in effect or not.
-    pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
-        self.registers().flat_map(Register::entries)
+    pub fn entries(&self) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
+        self.registers().flat_map(VersionRegister::entries)
     }
 
     /// Returns the versions of a key, the greatest first.
     #[must_use]
-    pub fn entries_of(&self, key: &Key) -> &[Arc<Entry>] {
-        self.register(key).map_or(&[], Register::entries)
+    pub fn entries_of(&self, key: &Key) -> &[Arc<DefinitionEntry>] {
+        self.register(key).map_or(&[], VersionRegister::entries)
     }
 
-    fn set(&mut self, key: &Key, register: Option<Register>) {
+    fn set(&mut self, key: &Key, register: Option<VersionRegister>) {
         let table = Arc::make_mut(self.tables.entry(key.kind).or_default());
         match register {
             Some(register) => table.insert(key.name.clone(), register),
@@ -171,12 +174,12 @@ impl Definitions {
 }
 
 /// Adds versions without verifying them. An author does this to save its changes before they come into force.
-impl Extend<Arc<Entry>> for Definitions {
-    fn extend<T: IntoIterator<Item = Arc<Entry>>>(&mut self, entries: T) {
+impl Extend<Arc<DefinitionEntry>> for Definitions {
+    fn extend<T: IntoIterator<Item = Arc<DefinitionEntry>>>(&mut self, entries: T) {
         for entry in entries {
             let mut candidates = self.entries_of(entry.key()).to_vec();
             candidates.push(Arc::clone(&entry));
-            self.set(entry.key(), Register::merge(candidates, |entry| entry.signature().is_some()));
+            self.set(entry.key(), VersionRegister::merge(candidates, |entry| entry.signature().is_some()));
         }
     }
 }

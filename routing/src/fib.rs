@@ -28,12 +28,12 @@ pub struct Fib<T> {
 
 #[derive(Debug, Clone)]
 struct Trie {
-    nodes: Vec<Node>,
+    nodes: Vec<TrieNode>,
     leaves: Vec<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Node {
+struct TrieNode {
     /// Bit set: the slot continues in a child node.
     children: u64,
     /// Bit set: a new run of equal leaves begins in this slot.
@@ -60,10 +60,10 @@ impl<T> Fib<T> {
                 _ => entries.push(route),
             }
         }
-        let keys: Vec<Key> = entries
+        let keys: Vec<TrieKey> = entries
             .iter()
             .zip(1u32..)
-            .map(|((prefix, _), leaf)| Key { bits: prefix.bits(), len: u32::from(prefix.len()), leaf })
+            .map(|((prefix, _), leaf)| TrieKey { bits: prefix.bits(), len: u32::from(prefix.len()), leaf })
             .collect();
         let v6_start = entries.partition_point(|(prefix, _)| prefix.is_ipv4());
         let (v4_keys, v6_keys) = keys.split_at(v6_start);
@@ -116,13 +116,13 @@ impl<T> Fib<T> {
     /// The memory the trie itself takes, in bytes.
     #[must_use]
     pub fn index_bytes(&self) -> usize {
-        [&self.v4, &self.v6].iter().map(|t| t.nodes.len() * size_of::<Node>() + t.leaves.len() * 4).sum()
+        [&self.v4, &self.v6].iter().map(|t| t.nodes.len() * size_of::<TrieNode>() + t.leaves.len() * 4).sum()
     }
 }
 
 /// One prefix during the build.
 #[derive(Clone, Copy)]
-struct Key {
+struct TrieKey {
     bits: u128,
     len: u32,
     leaf: u32,
@@ -130,16 +130,16 @@ struct Key {
 
 impl Trie {
     /// Builds from keys of one family, sorted so that a covering prefix comes before what it covers.
-    fn build(keys: &[Key]) -> Self {
-        let mut trie = Self { nodes: vec![Node::default()], leaves: Vec::new() };
+    fn build(keys: &[TrieKey]) -> Self {
+        let mut trie = Self { nodes: vec![TrieNode::default()], leaves: Vec::new() };
         trie.fill(0, keys, 0, NO_ROUTE);
         trie
     }
 
     /// Fills node `at`, which covers the bits from `depth` on, from keys longer than `depth` (or the default route).
-    fn fill(&mut self, at: usize, keys: &[Key], depth: u32, inherited: u32) {
+    fn fill(&mut self, at: usize, keys: &[TrieKey], depth: u32, inherited: u32) {
         let mut leaves = [inherited; SLOTS];
-        let mut below: Vec<(usize, &[Key])> = Vec::new();
+        let mut below: Vec<(usize, &[TrieKey])> = Vec::new();
         let mut rest = keys;
         while let Some(key) = rest.first() {
             let slot = ((key.bits << depth) >> (128 - STRIDE)) as usize;
@@ -154,7 +154,7 @@ impl Trie {
                 rest = after;
             }
         }
-        let mut node = Node {
+        let mut node = TrieNode {
             children: below.iter().fold(0, |map, (slot, _)| map | 1 << slot),
             runs: 0,
             first_leaf: index(self.leaves.len()),
@@ -170,7 +170,7 @@ impl Trie {
         }
         self.nodes[at] = node;
         let first = self.nodes.len();
-        self.nodes.resize(first + below.len(), Node::default());
+        self.nodes.resize(first + below.len(), TrieNode::default());
         for (child, (slot, keys)) in below.into_iter().enumerate() {
             self.fill(first + child, keys, depth + STRIDE, leaves[slot]);
         }
@@ -183,8 +183,8 @@ impl Trie {
         loop {
             let slot = (rest >> (64 - STRIDE)) as u32;
             match self.step(node, slot) {
-                Step::Child(child) => node = &self.nodes[child],
-                Step::Leaf(leaf) => return leaf,
+                TrieStep::Child(child) => node = &self.nodes[child],
+                TrieStep::Leaf(leaf) => return leaf,
             }
             rest <<= STRIDE;
         }
@@ -197,25 +197,25 @@ impl Trie {
         loop {
             let slot = (rest >> (128 - STRIDE)) as u32;
             match self.step(node, slot) {
-                Step::Child(child) => node = &self.nodes[child],
-                Step::Leaf(leaf) => return leaf,
+                TrieStep::Child(child) => node = &self.nodes[child],
+                TrieStep::Leaf(leaf) => return leaf,
             }
             rest <<= STRIDE;
         }
     }
 
     #[inline]
-    fn step(&self, node: &Node, slot: u32) -> Step {
+    fn step(&self, node: &TrieNode, slot: u32) -> TrieStep {
         let up_to = u64::MAX >> (63 - slot);
         if node.children & 1 << slot != 0 {
-            Step::Child(node.first_child as usize + (node.children & up_to).count_ones() as usize - 1)
+            TrieStep::Child(node.first_child as usize + (node.children & up_to).count_ones() as usize - 1)
         } else {
-            Step::Leaf(self.leaves[node.first_leaf as usize + (node.runs & up_to).count_ones() as usize - 1])
+            TrieStep::Leaf(self.leaves[node.first_leaf as usize + (node.runs & up_to).count_ones() as usize - 1])
         }
     }
 }
 
-enum Step {
+enum TrieStep {
     Child(usize),
     Leaf(u32),
 }

@@ -1,11 +1,63 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod address_labels {
+    pub use crate::address_labels::AddressLabels as Identities;
+}
+
+pub(crate) mod definitions {
+    pub use crate::definitions::{
+        DefinitionEdit as Edit, DefinitionEntry as Entry, DefinitionFileError as FileError, ImportedVersion as Import,
+        VersionRegister as Register,
+    };
+}
+
 pub(crate) mod gossip {
-    pub use crate::gossip::{CertificateStatus as Standing, IndirectPath as Bypass};
+    pub use crate::gossip::{
+        AbsenceTracker as Absences, CertificateStatus as Standing, DeliveryOutcome as Delivery,
+        GossipShortfalls as Shortfalls, IndirectPath as Bypass, MemberAuthority as Authority, MemberBudgets as Shares,
+        MemberIntroduction as Introduction, MembershipConfig as Membership, MirrorScope as Mirror,
+        OverdueMembers as Overdue, PresenceReport as Presence, PresenceTarget as Witness, SharingMode as Sharing,
+    };
+}
+
+pub(crate) mod membership {
+    pub use crate::membership::{
+        AddressFamily as Family, ForgetOutcome as Forgotten, GatewayAssignment as Gateways, GrantRemedy as Remedy,
+        LedgerFindings as Noticed, LedgerStateError as StateError, NodeAttributes as Node, PendingChange as Pending,
+        PoolSlice as Slice, SlidingWindowLimit as Quota, TakenRanges as Taken,
+    };
+}
+
+pub(crate) mod networks {
+    pub use crate::networks::{
+        ClusterNetwork as Network, ClusterNetworks as Networks, NetworkAnnouncement as Announcement,
+    };
+}
+
+pub(crate) mod ownership {
+    pub use crate::ownership::PrefixOwner as Owner;
 }
 
 pub(crate) mod peering {
-    pub use crate::peering::KeyOwners as KeyHolders;
+    pub use crate::peering::{
+        EncapsulationChoice as Choice, KeyOwners as KeyHolders, PlainNegotiation as Negotiation,
+        ServiceGateway as Gateway, UnderlayInfo as Underlay,
+    };
+}
+
+pub(crate) mod policy {
+    pub use crate::policy::PolicyRules as Rules;
+}
+
+pub(crate) mod relay {
+    pub use crate::relay::{RelayHop as Hop, RelayNeighbour as Neighbour};
+}
+
+pub(crate) mod rib {
+    pub use crate::rib::{
+        ClaimRefusal as Refusal, ConflictRule as Rule, RefusedClaim as Refused, RouteClaim as Claim,
+        RouteExplanation as Why,
+    };
 }
 
 pub(crate) mod root {

@@ -11,9 +11,9 @@ const MARK_BYTES: usize = 8;
 
 /// A mark that was verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Mark(u64);
+pub(crate) struct ContactMark(u64);
 
-impl Mark {
+impl ContactMark {
     /// The mark at the end of an INTRODUCE's or a JOIN's header, if it was made for this recipient.
     pub(crate) fn verify(recipient: &IdentityPublic, header: &[u8]) -> Option<Self> {
         let (covered, found) = header.split_last_chunk::<MARK_BYTES>()?;

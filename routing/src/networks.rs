@@ -15,8 +15,11 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 use overlay_wire::{HostId, Prefix};
 
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
+
+#[doc(hidden)]
+pub use crate::former_names::networks::*;
 
 /// One host's definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +38,7 @@ pub struct NetworkClaim {
 
 /// One network of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Network {
+pub struct ClusterNetwork {
     /// The effective options: the stricter of the hosts' settings, with the pool of the host that created the network
     /// first. If a host that may write for the whole cluster takes part, the others are ignored; otherwise any member
     /// could close any network. A network that this host has closed stays closed here.
@@ -44,7 +47,7 @@ pub struct Network {
     pub said: Vec<NetworkClaim>,
 }
 
-impl Network {
+impl ClusterNetwork {
     fn new(mut said: Vec<NetworkClaim>) -> Self {
         said.sort_by(|a, b| (a.host.is_some(), &a.name, a.host).cmp(&(b.host.is_some(), &b.name, b.host)));
         let is_decided = said.iter().any(|said| said.decides);
@@ -109,7 +112,7 @@ impl DefinedNetwork {
 
 /// One host's announced networks.
 #[derive(Debug, Clone)]
-pub struct Announcement {
+pub struct NetworkAnnouncement {
     /// The host; `None` is this one.
     pub host: Option<HostId>,
     /// Its name.
@@ -122,8 +125,8 @@ pub struct Announcement {
 
 /// The cluster's networks by name, excluding the default network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Networks {
-    networks: BTreeMap<String, Network>,
+pub struct ClusterNetworks {
+    networks: BTreeMap<String, ClusterNetwork>,
     defined: BTreeMap<String, DefinedNetwork>,
     /// The prefixes of members and of this host, without the blocks of networks.
     rest: Vec<Prefix>,
@@ -131,19 +134,19 @@ pub struct Networks {
     hosts: Vec<IpAddr>,
 }
 
-impl Networks {
+impl ClusterNetworks {
     /// Merges the hosts' announcements. A block is accepted if its announcer owns all of it and it overlaps no other
     /// network of the same host.
     #[must_use]
-    pub fn new(announcements: &[Announcement], rib: &Rib, hosts: Vec<IpAddr>) -> Self {
-        let mut owned: BTreeMap<Owner, Vec<Prefix>> = BTreeMap::new();
-        for claim in rib.best().filter(|claim| !matches!(claim.owner, Owner::Foreign(_))) {
+    pub fn new(announcements: &[NetworkAnnouncement], rib: &Rib, hosts: Vec<IpAddr>) -> Self {
+        let mut owned: BTreeMap<PrefixOwner, Vec<Prefix>> = BTreeMap::new();
+        for claim in rib.best().filter(|claim| !matches!(claim.owner, PrefixOwner::Foreign(_))) {
             owned.entry(claim.owner).or_default().push(claim.prefix);
         }
         let mut said: BTreeMap<String, Vec<NetworkClaim>> = BTreeMap::new();
         let mut taken: Vec<Prefix> = Vec::new();
         for announcement in announcements {
-            let owner = announcement.host.map_or(Owner::Local, Owner::Member);
+            let owner = announcement.host.map_or(PrefixOwner::Local, PrefixOwner::Member);
             let owns = owned.get(&owner).map(Vec::as_slice).unwrap_or_default();
             let mut here: Vec<Prefix> = Vec::new();
             for (name, network) in &announcement.networks {
@@ -167,7 +170,7 @@ impl Networks {
         all.dedup();
         taken.sort_unstable();
         let rest = all.iter().flat_map(|prefix| without(*prefix, &taken)).collect();
-        let networks = said.into_iter().map(|(name, said)| (name, Network::new(said))).collect();
+        let networks = said.into_iter().map(|(name, said)| (name, ClusterNetwork::new(said))).collect();
         Self { networks, defined: BTreeMap::new(), rest, hosts }
     }
 
@@ -175,7 +178,7 @@ impl Networks {
     #[must_use]
     pub fn with_definitions(mut self, defined: BTreeMap<String, DefinedNetwork>) -> Self {
         for (name, definition) in &defined {
-            let network = self.networks.entry(name.clone()).or_insert_with(|| Network::new(Vec::new()));
+            let network = self.networks.entry(name.clone()).or_insert_with(|| ClusterNetwork::new(Vec::new()));
             network.options = definition.effective_options(&network.said);
         }
         Self { defined, ..self }
@@ -199,12 +202,12 @@ impl Networks {
 
     /// A network by name; the default one is not among them.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Network> {
+    pub fn get(&self, name: &str) -> Option<&ClusterNetwork> {
         self.networks.get(name)
     }
 
     /// Every network but the default one, by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Network)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &ClusterNetwork)> {
         self.networks.iter().map(|(name, network)| (name.as_str(), network))
     }
 
@@ -286,13 +289,13 @@ mod tests {
         let open = said(2, options(5, false, NetworkMode::Bridge));
         let closed = said(1, options(9, true, NetworkMode::Routed));
         for order in [vec![open.clone(), closed.clone()], vec![closed.clone(), open.clone()]] {
-            let network = Network::new(order);
+            let network = ClusterNetwork::new(order);
             assert!(network.is_disputed());
             assert_eq!(network.options, options(5, true, NetworkMode::Routed));
             assert_eq!(network.said[0].name, "h1");
         }
         let later = said(1, options(9, false, NetworkMode::Bridge));
-        assert!(!Network::new(vec![open, later]).is_disputed());
+        assert!(!ClusterNetwork::new(vec![open, later]).is_disputed());
     }
 
     #[test]
@@ -300,12 +303,12 @@ mod tests {
         let open = said(1, options(5, false, NetworkMode::Bridge));
         let mut closed = said(2, options(1, true, NetworkMode::Routed));
         closed.decides = false;
-        let network = Network::new(vec![open.clone(), closed.clone()]);
+        let network = ClusterNetwork::new(vec![open.clone(), closed.clone()]);
         assert!(network.is_disputed(), "it is shown");
         assert_eq!(network.options, open.options);
-        assert_eq!(Network::new(vec![closed.clone()]).options, closed.options, "alone it decides");
+        assert_eq!(ClusterNetwork::new(vec![closed.clone()]).options, closed.options, "alone it decides");
         closed.host = None;
-        let network = Network::new(vec![open, closed]);
+        let network = ClusterNetwork::new(vec![open, closed]);
         assert!(network.options.internal, "its own containers get no way out because another host wants one");
         assert_eq!(network.options.mode, NetworkMode::Bridge);
     }

@@ -12,9 +12,12 @@ pub use overlay_wire::gossip::{Grant, GrantError, GrantKind};
 
 use crate::fib::Fib;
 
+#[doc(hidden)]
+pub use crate::former_names::ownership::*;
+
 /// The owner of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Owner {
+pub enum PrefixOwner {
     /// This host: its own prefixes and what it announces.
     Local,
     /// A foreign peer, by its index in the configuration.
@@ -27,27 +30,27 @@ pub enum Owner {
 #[derive(Debug, Clone, Default)]
 pub struct OwnerTable {
     /// The index; the daemon derives its forwarding tables from it.
-    pub fib: Fib<Owner>,
+    pub fib: Fib<PrefixOwner>,
 }
 
 impl OwnerTable {
     /// Builds the table from prefixes whose conflicts are already resolved.
     #[must_use]
-    pub fn new(routes: Vec<(Prefix, Owner)>) -> Self {
+    pub fn new(routes: Vec<(Prefix, PrefixOwner)>) -> Self {
         Self { fib: Fib::build(routes) }
     }
 
     /// The owner of an address.
     #[inline]
     #[must_use]
-    pub fn owner(&self, ip: IpAddr) -> Option<Owner> {
+    pub fn owner(&self, ip: IpAddr) -> Option<PrefixOwner> {
         self.fib.lookup(ip).copied()
     }
 
     /// Whether a packet from `peer` may carry this inner source.
     #[inline]
     #[must_use]
-    pub fn accepts_source(&self, peer: Owner, source: IpAddr) -> bool {
+    pub fn accepts_source(&self, peer: PrefixOwner, source: IpAddr) -> bool {
         self.owner(source) == Some(peer)
     }
 }
@@ -58,7 +61,7 @@ mod tests {
 
     #[test]
     fn nested_prefix_of_another_owner_is_not_a_valid_source() {
-        let (a, b) = (Owner::Member(HostId([1; 16])), Owner::Foreign(0));
+        let (a, b) = (PrefixOwner::Member(HostId([1; 16])), PrefixOwner::Foreign(0));
         let table = OwnerTable::new(vec![
             ("10.0.0.0/8".parse().expect("prefix"), a),
             ("10.1.0.0/16".parse().expect("prefix"), b),

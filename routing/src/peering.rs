@@ -7,8 +7,8 @@ mod encapsulation;
 mod gateways;
 mod keys;
 
-pub use encapsulation::{Choice, Negotiation, PlainPath, PlainRules, Underlay};
-pub use gateways::Gateway;
+pub use encapsulation::{EncapsulationChoice, PlainNegotiation, PlainPath, PlainRules, UnderlayInfo};
+pub use gateways::ServiceGateway;
 pub use keys::{KeyOwners, WireguardKey};
 
 #[doc(hidden)]

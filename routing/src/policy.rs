@@ -16,7 +16,10 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyOutcome, Policy
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::Entry;
+use crate::definitions::DefinitionEntry;
+
+#[doc(hidden)]
+pub use crate::former_names::policy::*;
 
 /// How far a host's clock may be ahead of the author's before it no longer takes part in a trial.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
@@ -73,7 +76,7 @@ impl ClusterPolicy {
 /// Rules and their revision. If there are no rules, each host's own policy applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rules {
+pub struct PolicyRules {
     /// The revision; 0 if there has never been a cluster-wide policy.
     pub revision: u64,
     /// The rules as they were written.
@@ -107,9 +110,9 @@ pub struct SavedPolicy {
     /// Whether the trial ended without a confirmation.
     pub has_lapsed: bool,
     /// The rules most recently in effect.
-    pub in_force: Option<Rules>,
+    pub in_force: Option<PolicyRules>,
     /// The active rules before the newest document.
-    pub before: Option<Rules>,
+    pub before: Option<PolicyRules>,
     /// Earlier revisions, oldest first.
     pub history: Vec<PastPolicy>,
     /// Trials that a newer revision replaced but whose rules may still be active.
@@ -151,7 +154,7 @@ pub struct PolicyCounters {
 
 /// A document that this host got.
 #[derive(Debug, Clone)]
-struct Revision {
+struct TrackedRevision {
     policy: ClusterPolicy,
     document: Result<PolicyDocument, PolicyRefusal>,
     deadline: Option<Instant>,
@@ -161,7 +164,7 @@ struct Revision {
     is_reported: bool,
 }
 
-impl Revision {
+impl TrackedRevision {
     /// Restores saved state. The time left in a running trial is taken from the wall clock.
     fn restore(policy: ClusterPolicy, ends: Option<u64>, has_lapsed: bool, unix_now: u64, now: Instant) -> Self {
         let document = read(&policy);
@@ -175,7 +178,7 @@ impl Revision {
     }
 
     /// Whether these are the rules that it publishes.
-    fn has(&self, rules: &Rules) -> bool {
+    fn has(&self, rules: &PolicyRules) -> bool {
         let published = self.document.as_ref().map(|document| &document.rules);
         self.policy.revision == rules.revision && published.is_ok_and(|published| *published == rules.text)
     }
@@ -198,17 +201,17 @@ impl Revision {
     }
 
     /// The rules that this revision calls for; `before` is what was active here before it.
-    fn rules(&self, before: Option<&Rules>) -> Option<Rules> {
+    fn rules(&self, before: Option<&PolicyRules>) -> Option<PolicyRules> {
         let document = self.document.as_ref().ok()?;
         let Some(trial) = document.trial.as_ref().filter(|_| self.has_lapsed) else {
-            return Some(Rules { revision: self.policy.revision, text: document.rules.clone() });
+            return Some(PolicyRules { revision: self.policy.revision, text: document.rules.clone() });
         };
         Some(match &trial.previous {
             Some(previous) if read_rules(&previous.rules).is_err() => {
-                before.cloned().unwrap_or(Rules { revision: 0, text: None })
+                before.cloned().unwrap_or(PolicyRules { revision: 0, text: None })
             }
-            Some(previous) => Rules { revision: previous.revision, text: Some(previous.rules.clone()) },
-            None => Rules { revision: 0, text: None },
+            Some(previous) => PolicyRules { revision: previous.revision, text: Some(previous.rules.clone()) },
+            None => PolicyRules { revision: 0, text: None },
         })
     }
 }
@@ -216,12 +219,12 @@ impl Revision {
 /// The state machine.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyTracker {
-    newest: Option<Revision>,
+    newest: Option<TrackedRevision>,
     /// Trials replaced by a newer revision. Their timers keep running until it is active, which may never happen on
     /// this host.
-    replaced: Vec<Revision>,
-    active: Option<Rules>,
-    before: Option<Rules>,
+    replaced: Vec<TrackedRevision>,
+    active: Option<PolicyRules>,
+    before: Option<PolicyRules>,
     refusal: Option<PolicyRefusal>,
     retry: Option<Instant>,
     /// Whether rolling back a replaced trial was also refused. Cleared at the next retry.
@@ -258,10 +261,11 @@ impl PolicyTracker {
         let newest = saved
             .newest
             .filter(|policy| !policy.is_notice())
-            .map(|policy| Revision::restore(policy, saved.deadline, saved.has_lapsed, unix_now, now));
+            .map(|policy| TrackedRevision::restore(policy, saved.deadline, saved.has_lapsed, unix_now, now));
         let replaced = saved.replaced.into_iter();
-        let replaced =
-            replaced.map(|trial| Revision::restore(trial.policy, trial.deadline, false, unix_now, now)).collect();
+        let replaced = replaced
+            .map(|trial| TrackedRevision::restore(trial.policy, trial.deadline, false, unix_now, now))
+            .collect();
         let refusal = newest.as_ref().and_then(|newest| newest.document.as_ref().err().cloned());
         let mut history = saved.history;
         history.drain(..history.len().saturating_sub(HISTORY));
@@ -272,7 +276,7 @@ impl PolicyTracker {
     /// The state to save.
     #[must_use]
     pub fn save(&self) -> SavedPolicy {
-        let kept = |trial: &Revision| ReplacedTrial { policy: trial.policy.clone(), deadline: trial.ends };
+        let kept = |trial: &TrackedRevision| ReplacedTrial { policy: trial.policy.clone(), deadline: trial.ends };
         SavedPolicy {
             newest: self.newest.as_ref().map(|newest| newest.policy.clone()),
             deadline: self.newest.as_ref().and_then(|newest| newest.ends),
@@ -299,7 +303,7 @@ impl PolicyTracker {
     }
 
     /// The same, with the end that the store has for its trial. `entry` is the version of `policy`.
-    pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &Entry, now_ms: u64, now: Instant) -> bool {
+    pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &DefinitionEntry, now_ms: u64, now: Instant) -> bool {
         let left_ms =
             entry.trial_end_ms(now_ms).map_or(0, |end_ms| (end_ms - now_ms).saturating_add(STORE_HEAD_START_MS));
         self.follow_with(policy, Some(Duration::from_millis(left_ms)), now_ms / 1000, now)
@@ -323,7 +327,7 @@ impl PolicyTracker {
     fn replace_newest(&mut self, policy: ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) {
         let document = read(&policy);
         let active = self.active.as_ref();
-        let is_active = |trial: &Revision| active.is_some_and(|rules| trial.has(rules));
+        let is_active = |trial: &TrackedRevision| active.is_some_and(|rules| trial.has(rules));
         self.replaced.retain(is_active);
         // Its rules may be on their way into the kernel.
         self.replaced.extend(self.newest.take().filter(|newest| newest.trial().is_some()));
@@ -334,7 +338,8 @@ impl PolicyTracker {
         if let Ok(document) = &document {
             if document.trial.is_none() {
                 // A confirmation applies even if its own revision cannot be applied.
-                let tries = |trial: &Revision| trial.document.as_ref().is_ok_and(|tried| tried.rules == document.rules);
+                let tries =
+                    |trial: &TrackedRevision| trial.document.as_ref().is_ok_and(|tried| tried.rules == document.rules);
                 self.replaced.retain(|trial| !tries(trial));
             }
             self.history.retain(|past| past.revision != policy.revision);
@@ -363,7 +368,7 @@ impl PolicyTracker {
         let deadline = left.map(|left| now + left);
         // Both times have lost their fractions of a second, and the store ends the trial on time anyway.
         let ends = left.map(|left| unix_now.saturating_add(left.as_secs() + ROUNDING_SECS));
-        self.newest = Some(Revision { policy, document, deadline, ends, has_lapsed: false, is_reported: false });
+        self.newest = Some(TrackedRevision { policy, document, deadline, ends, has_lapsed: false, is_reported: false });
         self.handle_timeout(unix_now, now);
     }
 
@@ -380,9 +385,9 @@ impl PolicyTracker {
         let overdue = self.overdue().map(|trial| trial.policy.revision);
         let mut replaced = self.replaced.iter_mut();
         let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue && trial.take_lapse());
-        let has_lapsed = self.newest.as_mut().is_some_and(Revision::take_lapse);
+        let has_lapsed = self.newest.as_mut().is_some_and(TrackedRevision::take_lapse);
         if has_lapsed {
-            let trial = self.newest.as_ref().and_then(Revision::trial);
+            let trial = self.newest.as_ref().and_then(TrackedRevision::trial);
             let previous = trial.and_then(|trial| trial.previous.as_ref()).map(|previous| read_rules(&previous.rules));
             (self.refusal, self.retry) = (previous.and_then(Result::err), None);
         }
@@ -399,7 +404,7 @@ impl PolicyTracker {
 
     /// The rules that should be active but are not. The caller should apply them and report the result.
     #[must_use]
-    pub fn poll_rules(&self) -> Option<Rules> {
+    pub fn poll_rules(&self) -> Option<PolicyRules> {
         let desired = self.desired()?;
         let is_due = match self.overdue() {
             // This does not wait for the newest revision to be retried.
@@ -412,7 +417,7 @@ impl PolicyTracker {
 
     /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
     /// effect.
-    pub fn handle_outcome(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
+    pub fn handle_outcome(&mut self, rules: PolicyRules, outcome: Result<(), PolicyRefusal>, now: Instant) {
         let is_desired = self.desired().as_ref() == Some(&rules);
         match outcome {
             Ok(()) => {
@@ -431,12 +436,12 @@ impl PolicyTracker {
     }
 
     /// The rules that should be active.
-    fn desired(&self) -> Option<Rules> {
+    fn desired(&self) -> Option<PolicyRules> {
         self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }
 
     /// The expired trial whose rules are still active because this host cannot apply the newest revision.
-    fn overdue(&self) -> Option<&Revision> {
+    fn overdue(&self) -> Option<&TrackedRevision> {
         let active = self.active.as_ref().filter(|_| self.refusal.is_some())?;
         self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(active))
     }
@@ -528,7 +533,7 @@ impl PolicyTracker {
 
     /// The active rules. If there are none, this host's own policy applies.
     #[must_use]
-    pub fn in_force(&self) -> Option<&Rules> {
+    pub fn in_force(&self) -> Option<&PolicyRules> {
         self.active.as_ref()
     }
 

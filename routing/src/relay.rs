@@ -11,6 +11,9 @@ use overlay_wire::HostId;
 use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId};
 
+#[doc(hidden)]
+pub use crate::former_names::relay::*;
+
 /// The period over which senders count as active.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest burst, in bytes: four runs of datagrams.
@@ -18,7 +21,7 @@ const MIN_BURST: u64 = 256 << 10;
 
 /// A proven path to a member that needs no relay: its UDP address, or a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hop {
+pub struct RelayHop {
     /// Where datagrams go.
     pub to: SocketAddr,
     /// The local address to send from, unless the kernel chooses.
@@ -29,11 +32,11 @@ pub struct Hop {
 
 /// A member, as far as relaying is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Neighbour {
+pub struct RelayNeighbour {
     /// Its id.
     pub host: HostId,
     /// The path to it, if there is one and it uses relays.
-    pub hop: Option<Hop>,
+    pub hop: Option<RelayHop>,
     /// Another address at which it has answered, while it moves between a stream and UDP.
     pub next_address: Option<SocketAddr>,
 }
@@ -42,7 +45,11 @@ pub struct Neighbour {
 /// and the receiver needs no second relay. A sender on a stream may use any stream, because it changes streams at a take-over.
 #[inline]
 #[must_use]
-pub fn forward(from: SocketAddr, sender: &Neighbour, receiver: &Neighbour) -> Option<(Hop, RelayHeader)> {
+pub fn forward(
+    from: SocketAddr,
+    sender: &RelayNeighbour,
+    receiver: &RelayNeighbour,
+) -> Option<(RelayHop, RelayHeader)> {
     let proven = sender.hop?.to;
     let is_next_stream = StreamId::at(proven).and(StreamId::at(from)).is_some();
     let is_proven = proven == from || sender.next_address == Some(from) || is_next_stream;
@@ -54,8 +61,8 @@ pub fn forward(from: SocketAddr, sender: &Neighbour, receiver: &Neighbour) -> Op
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RelayTable {
     /// Those that this host relays for, by the tag that each sends and by id.
-    pub(crate) by_tag: BTreeMap<[u8; 8], Neighbour>,
-    pub(crate) by_id: BTreeMap<ShortId, Neighbour>,
+    pub(crate) by_tag: BTreeMap<[u8; 8], RelayNeighbour>,
+    pub(crate) by_id: BTreeMap<ShortId, RelayNeighbour>,
     /// The tag for an answer to each relay, by the tag that it sends.
     pub(crate) answer_tags: BTreeMap<[u8; 8], [u8; 8]>,
 }
@@ -64,7 +71,7 @@ impl RelayTable {
     /// Applies [`forward`] to a datagram on its first leg. Also returns its sender.
     #[inline]
     #[must_use]
-    pub fn forward(&self, from: SocketAddr, header: &RelayHeader) -> Option<(HostId, Hop, RelayHeader)> {
+    pub fn forward(&self, from: SocketAddr, header: &RelayHeader) -> Option<(HostId, RelayHop, RelayHeader)> {
         let sender = self.by_tag.get(&header.tag)?;
         forward(from, sender, self.by_id.get(&header.other)?).map(|(hop, header)| (sender.host, hop, header))
     }
@@ -110,9 +117,9 @@ impl RelayShares {
 mod tests {
     use super::*;
 
-    fn neighbour(number: u8) -> Neighbour {
-        let hop = Hop { to: ([192, 0, 2, number], 51821).into(), source: None, tag: [number; 8] };
-        Neighbour { host: HostId([number; 16]), hop: Some(hop), next_address: None }
+    fn neighbour(number: u8) -> RelayNeighbour {
+        let hop = RelayHop { to: ([192, 0, 2, number], 51821).into(), source: None, tag: [number; 8] };
+        RelayNeighbour { host: HostId([number; 16]), hop: Some(hop), next_address: None }
     }
 
     #[test]
@@ -122,11 +129,11 @@ mod tests {
         let header = RelayHeader { leg: Leg::FromRelay, tag: [2; 8], other: ShortId::of(a.host) };
         assert_eq!(forward(from, &a, &b), Some((b.hop.unwrap(), header)));
         assert_eq!(forward(elsewhere, &a, &b), None);
-        assert!(forward(elsewhere, &Neighbour { next_address: Some(elsewhere), ..a }, &b).is_some());
+        assert!(forward(elsewhere, &RelayNeighbour { next_address: Some(elsewhere), ..a }, &b).is_some());
         assert_eq!(forward(StreamId(7).address(), &a, &b), None);
         assert_eq!(forward(from, &a, &a), None);
-        assert_eq!(forward(from, &a, &Neighbour { hop: None, ..b }), None);
-        assert_eq!(forward(from, &Neighbour { hop: None, ..a }, &b), None);
+        assert_eq!(forward(from, &a, &RelayNeighbour { hop: None, ..b }), None);
+        assert_eq!(forward(from, &RelayNeighbour { hop: None, ..a }, &b), None);
     }
 
     /// The percentage of 10 MB/s that passes for each sender, when each offers this many datagrams a millisecond.

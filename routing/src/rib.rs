@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use overlay_wire::gossip::{Grant, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 
-use crate::ownership::{Owner, OwnerTable};
+use crate::ownership::{OwnerTable, PrefixOwner};
 
 mod build;
 mod explain;
@@ -14,7 +14,10 @@ mod explain;
 mod tests;
 
 pub use build::{ClaimAuthority, ForeignPrefixes, LocalClaims, MemberClaims, RibInput};
-pub use explain::Why;
+pub use explain::RouteExplanation;
+
+#[doc(hidden)]
+pub use crate::former_names::rib::*;
 
 /// The most prefixes counted per member, HOST and ROUTES together.
 pub const MAX_PREFIXES_PER_OWNER: usize = 64;
@@ -44,11 +47,11 @@ pub enum ClaimSource {
 
 /// One claim to one prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Claim {
+pub struct RouteClaim {
     /// The prefix.
     pub prefix: Prefix,
     /// The claimant.
-    pub owner: Owner,
+    pub owner: PrefixOwner,
     /// The claimant's name in the configuration.
     pub name: String,
     /// Where the claim comes from.
@@ -60,12 +63,12 @@ pub struct Claim {
     /// The basis of the claimant's membership; `None` for local claims and foreign peers.
     pub authority: Option<ClaimAuthority>,
     /// `None` when the claim is in use.
-    pub refusal: Option<Refusal>,
+    pub refusal: Option<ClaimRefusal>,
 }
 
 /// Why a claim is not in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ClaimRefusal {
     /// No grant for the claimant covers the prefix.
     OutsideAllow,
     /// A pool grant covers it but permits no prefix that long.
@@ -78,11 +81,11 @@ pub enum Refusal {
         /// The winning prefix.
         to_prefix: Prefix,
         /// The winner.
-        to: Owner,
+        to: PrefixOwner,
         /// The winner's name.
         to_name: String,
         /// The rule that decided.
-        rule: Rule,
+        rule: ConflictRule,
     },
     /// Another gateway of the same network is in use. This one takes over when that does not answer.
     Standby {
@@ -99,7 +102,7 @@ pub enum Refusal {
 
 /// The rule that decides between two owners. Prefix length and arrival time never do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
+pub enum ConflictRule {
     /// This host's own prefixes win on this host.
     OwnPrefixWins,
     /// This host's announcements yield to prefixes that others own.
@@ -122,11 +125,11 @@ pub enum Rule {
 
 /// A refused claim of a member, with the line that would permit it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
+pub struct RefusedClaim {
     /// The claimant.
     pub owner: HostId,
     /// The claim.
-    pub claim: Claim,
+    pub claim: RouteClaim,
     /// The missing configuration line, if adding one would help.
     pub missing_line: Option<String>,
 }
@@ -134,14 +137,14 @@ pub struct Refused {
 /// All claims, and the owner table derived from them.
 #[derive(Debug, Clone, Default)]
 pub struct Rib {
-    claims: Vec<Claim>,
+    claims: Vec<RouteClaim>,
     owners: OwnerTable,
 }
 
 impl Rib {
     /// Every claim in prefix order, the one in use first.
     #[must_use]
-    pub fn claims(&self) -> &[Claim] {
+    pub fn claims(&self) -> &[RouteClaim] {
         &self.claims
     }
 
@@ -154,37 +157,38 @@ impl Rib {
     /// The owner of an address.
     #[inline]
     #[must_use]
-    pub fn owner(&self, ip: IpAddr) -> Option<Owner> {
+    pub fn owner(&self, ip: IpAddr) -> Option<PrefixOwner> {
         self.owners.owner(ip)
     }
 
     /// Whether an address lies in a host's subnet. A network announced behind a host does not count: members may be on it themselves.
     #[must_use]
     pub fn is_in_subnet(&self, ip: IpAddr) -> bool {
-        let is_subnet = |claim: &Claim| matches!(claim.source, ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. });
-        matches!(self.owner(ip), Some(Owner::Local | Owner::Member(_)))
+        let is_subnet =
+            |claim: &RouteClaim| matches!(claim.source, ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. });
+        matches!(self.owner(ip), Some(PrefixOwner::Local | PrefixOwner::Member(_)))
             && self.best().any(|claim| is_subnet(claim) && claim.prefix.contains(ip))
     }
 
     /// The claims in use: the best path of each prefix.
-    pub fn best(&self) -> impl Iterator<Item = &Claim> {
+    pub fn best(&self) -> impl Iterator<Item = &RouteClaim> {
         self.claims.iter().filter(|claim| claim.refusal.is_none())
     }
 
     /// The refused claims of members.
-    pub fn refused(&self) -> impl Iterator<Item = Refused> {
-        self.claims.iter().filter_map(Refused::new)
+    pub fn refused(&self) -> impl Iterator<Item = RefusedClaim> {
+        self.claims.iter().filter_map(RefusedClaim::new)
     }
 
     /// Members' claims that are newly refused or now refused for a different reason, grouped by member.
     #[must_use]
-    pub fn refused_since(&self, before: &Self) -> Vec<Vec<Refused>> {
-        let of = |claim: &Claim| (claim.owner, claim.prefix);
-        let known: BTreeMap<(Owner, Prefix), &Claim> =
+    pub fn refused_since(&self, before: &Self) -> Vec<Vec<RefusedClaim>> {
+        let of = |claim: &RouteClaim| (claim.owner, claim.prefix);
+        let known: BTreeMap<(PrefixOwner, Prefix), &RouteClaim> =
             before.claims.iter().filter(|claim| claim.refusal.is_some()).map(|claim| (of(claim), claim)).collect();
-        let mut new: BTreeMap<HostId, Vec<Refused>> = BTreeMap::new();
-        let is_new = |claim: &&Claim| known.get(&of(claim)).is_none_or(|old| old.refusal != claim.refusal);
-        for refused in self.claims.iter().filter(is_new).filter_map(Refused::new) {
+        let mut new: BTreeMap<HostId, Vec<RefusedClaim>> = BTreeMap::new();
+        let is_new = |claim: &&RouteClaim| known.get(&of(claim)).is_none_or(|old| old.refusal != claim.refusal);
+        for refused in self.claims.iter().filter(is_new).filter_map(RefusedClaim::new) {
             new.entry(refused.owner).or_default().push(refused);
         }
         new.into_values().collect()
@@ -194,7 +198,7 @@ impl Rib {
     #[must_use]
     pub fn verdicts(&self, owner: HostId) -> Vec<(Prefix, RouteVerdict)> {
         let mut verdicts: Vec<(Prefix, RouteVerdict)> = Vec::new();
-        for claim in self.claims.iter().filter(|claim| claim.owner == Owner::Member(owner)) {
+        for claim in self.claims.iter().filter(|claim| claim.owner == PrefixOwner::Member(owner)) {
             if verdicts.last().is_none_or(|(prefix, _)| *prefix != claim.prefix) {
                 verdicts.push((claim.prefix, claim.verdict()));
             }
@@ -203,11 +207,11 @@ impl Rib {
     }
 }
 
-impl Refused {
-    fn new(claim: &Claim) -> Option<Self> {
+impl RefusedClaim {
+    fn new(claim: &RouteClaim) -> Option<Self> {
         match (&claim.refusal, claim.owner) {
-            (Some(Refusal::Standby { .. }), _) => None,
-            (Some(_), Owner::Member(owner)) => {
+            (Some(ClaimRefusal::Standby { .. }), _) => None,
+            (Some(_), PrefixOwner::Member(owner)) => {
                 Some(Self { owner, claim: claim.clone(), missing_line: explain::missing_line(claim) })
             }
             _ => None,
@@ -215,22 +219,22 @@ impl Refused {
     }
 }
 
-impl Claim {
+impl RouteClaim {
     /// The claim's status in one word.
     #[must_use]
     pub fn verdict(&self) -> RouteVerdict {
         match &self.refusal {
-            None | Some(Refusal::Standby { .. }) => RouteVerdict::Accepted,
-            Some(Refusal::OutsideAllow) => RouteVerdict::OutsideAllow,
-            Some(Refusal::TooLong { .. }) => RouteVerdict::TooLong,
-            Some(Refusal::Lost {
-                rule: Rule::OwnPrefixWins | Rule::AnnouncementYields | Rule::ConfigurationWins,
+            None | Some(ClaimRefusal::Standby { .. }) => RouteVerdict::Accepted,
+            Some(ClaimRefusal::OutsideAllow) => RouteVerdict::OutsideAllow,
+            Some(ClaimRefusal::TooLong { .. }) => RouteVerdict::TooLong,
+            Some(ClaimRefusal::Lost {
+                rule: ConflictRule::OwnPrefixWins | ConflictRule::AnnouncementYields | ConflictRule::ConfigurationWins,
                 ..
             }) => RouteVerdict::LocalConfiguration,
-            Some(Refusal::Lost { .. }) => RouteVerdict::Lost,
-            Some(Refusal::Reserved) => RouteVerdict::Reserved,
-            Some(Refusal::TooMany) => RouteVerdict::TooMany,
-            Some(Refusal::Expired) => RouteVerdict::Expired,
+            Some(ClaimRefusal::Lost { .. }) => RouteVerdict::Lost,
+            Some(ClaimRefusal::Reserved) => RouteVerdict::Reserved,
+            Some(ClaimRefusal::TooMany) => RouteVerdict::TooMany,
+            Some(ClaimRefusal::Expired) => RouteVerdict::Expired,
         }
     }
 }

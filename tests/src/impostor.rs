@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest as _};
 use overlay_config::secret::read_key;
 use overlay_netns_harness::{Lab, netns};
-use overlay_routing::gossip::{Gossip, GossipConfig, Membership, OwnHost, cluster_id};
+use overlay_routing::gossip::{Gossip, GossipConfig, MembershipConfig, OwnHost, cluster_id};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
@@ -94,12 +94,12 @@ impl Impostor {
             record.signature = identity.sign(&record.signed_bytes(&cluster));
             remembered.push(record);
         }
-        let membership = Membership {
+        let membership = MembershipConfig {
             unix_now: unix.as_secs(),
             trusted,
             certificate: Some(certificate),
             remembered,
-            ..Membership::default()
+            ..MembershipConfig::default()
         };
         gossip.set_membership(membership, now)?;
         Ok(Impostor { gossip, identity, socket })
@@ -116,12 +116,12 @@ impl Impostor {
         remembered.retain(|record| matches!(record.key.kind, RecordKind::CERTIFICATE | RecordKind::HOST));
         remembered.push(record);
         let unix = SystemTime::now().duration_since(UNIX_EPOCH)?;
-        let membership = Membership {
+        let membership = MembershipConfig {
             unix_now: unix.as_secs(),
             trusted: [&[retired], self.gossip.trusted()].concat(),
             certificate: self.gossip.certificate().cloned(),
             remembered,
-            ..Membership::default()
+            ..MembershipConfig::default()
         };
 
         let identity = IdentityKey::from_bytes(&self.identity.to_bytes());

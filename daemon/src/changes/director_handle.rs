@@ -9,8 +9,8 @@ use overlay_control::ApiError;
 use overlay_director::DirectorInput;
 use overlay_director::coordinator::SitePublication;
 pub use overlay_director::sites::GossipInputs;
-use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_routing::gossip::{Introduction, MemberView, PastMember};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
+use overlay_routing::gossip::{MemberIntroduction, MemberView, PastMember};
 use overlay_wire::HostId;
 use overlay_wire::definition::Key;
 use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
@@ -87,9 +87,9 @@ pub enum StoreRequest {
     /// Give the lock up.
     Unlock,
     /// Sign edits. Changes nothing.
-    Sign(Vec<Edit>, oneshot::Sender<Result<Vec<Arc<Entry>>, EditError>>),
+    Sign(Vec<DefinitionEdit>, oneshot::Sender<Result<Vec<Arc<DefinitionEntry>>, EditError>>),
     /// Store signed versions, and reply once the director has acted on them.
-    Commit(Vec<Arc<Entry>>, oneshot::Sender<()>),
+    Commit(Vec<Arc<DefinitionEntry>>, oneshot::Sender<()>),
     /// Wait for the members' acknowledgements, and reply with notes about those that are missing.
     AwaitReceipts(oneshot::Sender<Vec<String>>),
     /// This generation is on disk.
@@ -97,7 +97,7 @@ pub enum StoreRequest {
     /// This generation could not be written.
     Unsaved(u64),
     /// Get the versions that only this host has. Changes nothing.
-    Unconfirmed(oneshot::Sender<Vec<Arc<Entry>>>),
+    Unconfirmed(oneshot::Sender<Vec<Arc<DefinitionEntry>>>),
     /// Drop such versions.
     Discard(Vec<Key>, oneshot::Sender<()>),
 }
@@ -123,7 +123,7 @@ pub enum MembershipChange {
     /// This host no longer holds it.
     StopIssuing,
     /// Contact a member at these addresses.
-    Introduce(Box<Introduction>),
+    Introduce(Box<MemberIntroduction>),
     /// Ask an issuer for a new certificate now.
     RenewNow,
     /// Get the members' records that an issuer has to respect. Changes nothing.
@@ -161,7 +161,7 @@ pub struct RecoveryChange {
     /// Statements of the recovery key, and records of a recovered authority.
     pub records: Vec<Record>,
     /// After a recovery: this host's new certificate, and the members that are kept.
-    pub recovered: Option<(SignedCertificate, Vec<Introduction>)>,
+    pub recovered: Option<(SignedCertificate, Vec<MemberIntroduction>)>,
 }
 
 /// A handle for sending requests to the director.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity::{Error, Info, Warn};
-use overlay_routing::gossip::{GossipEvent, IndirectPath, Shares, Sharing};
+use overlay_routing::gossip::{GossipEvent, IndirectPath, MemberBudgets, SharingMode};
 use overlay_wire::HostId;
 
 use crate::health::events::EventLog;
@@ -16,7 +16,7 @@ const NOBODY: HostId = HostId([0; 16]);
 
 /// The budgets of all members, and how many lines were left out, by kind.
 #[derive(Debug, Default)]
-pub(crate) struct GossipLog(BTreeMap<&'static str, (Shares, u64)>);
+pub(crate) struct GossipLog(BTreeMap<&'static str, (MemberBudgets, u64)>);
 
 impl GossipLog {
     /// Records an event, unless the member it is about has used up its share.
@@ -76,14 +76,14 @@ impl GossipLog {
                 let cause = format!("members see this host at {address}, which is not its own: there is a NAT between");
                 (Info, "underlay-nat", NOBODY, cause)
             }
-            GossipEvent::SharingChanged(Sharing::OnRequest) => {
+            GossipEvent::SharingChanged(SharingMode::OnRequest) => {
                 let cause = "the cluster is large, so members now ask for the labels of the pods that they need";
                 (Info, "label-sharing", NOBODY, cause.to_owned())
             }
-            GossipEvent::SharingChanged(Sharing::Records) => {
+            GossipEvent::SharingChanged(SharingMode::Records) => {
                 (Info, "label-sharing", NOBODY, "every member gets the labels and names of all pods again".to_owned())
             }
-            GossipEvent::SharingChanged(Sharing::RecordsFor(host)) => {
+            GossipEvent::SharingChanged(SharingMode::RecordsFor(host)) => {
                 let cause = "its release cannot ask for labels, so every member is told of every pod, which costs much \
                              traffic in a cluster of this size; upgrade it";
                 (Warn, "label-sharing", *host, cause.to_owned())
@@ -91,7 +91,7 @@ impl GossipLog {
             GossipEvent::RoutesChanged => (Info, "routes-changed", NOBODY, "the routes in use changed".to_owned()),
             _ => return tracing::debug!(?event, "gossip"),
         };
-        let (shares, left_out) = self.0.entry(kind).or_insert_with(|| (Shares::new(SHARE.0, SHARE.1), 0));
+        let (shares, left_out) = self.0.entry(kind).or_insert_with(|| (MemberBudgets::new(SHARE.0, SHARE.1), 0));
         if !shares.take(host, now) {
             *left_out += 1;
             return;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::Severity;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::ConntrackSelector;
-use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberIntroduction, MembershipConfig};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
 use overlay_wire::bucket::{Rate, TokenBucket};
@@ -53,12 +53,12 @@ fn records_to_save(gossip: &Gossip, before: &[EncodedBytes]) -> Vec<EncodedBytes
 }
 
 /// Converts a saved membership into the form that gossip takes.
-fn membership(saved: &SavedMembership, is_issuer: bool) -> Membership {
+fn membership(saved: &SavedMembership, is_issuer: bool) -> MembershipConfig {
     let introductions = saved.peers.iter().filter_map(|peer| {
         let certificate = SignedCertificate::decode(&peer.certificate.0).ok()?;
-        Some(Introduction { certificate, endpoints: peer.endpoints.clone() })
+        Some(MemberIntroduction { certificate, endpoints: peer.endpoints.clone() })
     });
-    Membership {
+    MembershipConfig {
         unix_now: unix_now(),
         trusted: saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok()).collect(),
         certificate: saved.certificate(),
@@ -192,7 +192,7 @@ impl MembershipLink {
                 parts.events.warn("certificate-refused", None, error.to_string());
             }
             gossip.set_issuer(true);
-            let to_save = |member: &Introduction| SavedMemberEndpoints {
+            let to_save = |member: &MemberIntroduction| SavedMemberEndpoints {
                 certificate: EncodedBytes(member.certificate.to_bytes()),
                 endpoints: member.endpoints.clone(),
             };

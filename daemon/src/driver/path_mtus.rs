@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use overlay_director::foreign_address;
 use overlay_forwarder::underlay::route::route_to;
-use overlay_routing::gossip::Authority;
+use overlay_routing::gossip::MemberAuthority;
 
 use crate::driver::DriverParts;
 
@@ -26,7 +26,7 @@ impl PathMtus {
     pub(super) fn have_moved(&mut self, parts: &DriverParts) -> bool {
         let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
         let configured = config.members.iter().filter(|it| it.name != config.node.name).filter_map(|it| it.endpoint);
-        let certified = view.members.iter().filter(|member| member.authority != Authority::Static);
+        let certified = view.members.iter().filter(|member| member.authority != MemberAuthority::Static);
         let foreign = config.peers.iter().filter_map(|peer| foreign_address(&parts.peer_table, peer)).map(|mut to| {
             // A peer behind a NAT changes its port, and the route stays the same.
             to.set_port(1);

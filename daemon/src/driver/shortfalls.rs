@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routing::gossip::{Gossip, MissingDocument, Shortfalls};
+use overlay_routing::gossip::{Gossip, GossipShortfalls, MissingDocument};
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 
@@ -56,7 +56,7 @@ pub(super) fn report(parts: &DriverParts, gossip: &Gossip) {
     parts.problem_table.set_unpublished(found.left_out);
 }
 
-fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
+fn problems(found: &GossipShortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
     let full = found.left_out.iter().map(|(kind, count)| {
         let (subject, effect) = subject_and_effect(*kind);
         Problem {
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn each_shortfall_is_a_problem_and_a_document_on_its_way_is_none() {
         let (now, host) = (Instant::now(), HostId([1; 16]));
-        let found = Shortfalls {
+        let found = GossipShortfalls {
             left_out: [(RecordKind::NAMES, 3)].into(),
             in_documents: vec![RecordKind::NAMES],
             too_old: vec![host],

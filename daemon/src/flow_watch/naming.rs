@@ -8,7 +8,7 @@ use overlay_control::api::{EndKind, WatchedEnd};
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{FlowTuple, PacketTables};
 use overlay_forwarder::shared::ForwarderState;
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_services::DnsZone;
 use overlay_wire::kubernetes::pod_of;
 use overlay_wire::packet::protocol::has_ports;
@@ -17,7 +17,7 @@ use overlay_wire::policy::{domain, project};
 /// The names that this host knows at one moment.
 pub(super) struct FlowNamer<'a> {
     pub(super) zone: Arc<DnsZone>,
-    pub(super) identities: Arc<Identities>,
+    pub(super) identities: Arc<AddressLabels>,
     pub(super) services: Arc<ServiceTable>,
     pub(super) shared: &'a ForwarderState,
 }

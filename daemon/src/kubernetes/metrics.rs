@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::ProgramMetrics;
 use overlay_forwarder::pod_drops::{PodDrops, PodEnd};
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_wire::kubernetes::POD_NAMESPACE_LABEL;
 
 use crate::health::metrics::{Metric, MetricsSnapshot};
@@ -29,7 +29,7 @@ impl NodeMetrics {
     }
 
     /// Adds the latest drops to their namespaces. It must run often, because addresses pass from pod to pod.
-    pub(crate) fn collect_drops(&mut self, latest: &PodDrops, identities: &Identities, now: Instant) {
+    pub(crate) fn collect_drops(&mut self, latest: &PodDrops, identities: &AddressLabels, now: Instant) {
         for ((address, end, reason), packets) in latest.take() {
             let Some(namespace) = identities.labels(address).and_then(|it| it.get(POD_NAMESPACE_LABEL).cloned()) else {
                 continue;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::lease::write_durably;
-use overlay_routing::gossip::{Presence, PresenceCheck, StaticMember, Witness, cluster_id};
+use overlay_routing::gossip::{PresenceCheck, PresenceReport, PresenceTarget, StaticMember, cluster_id};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
@@ -113,7 +113,7 @@ impl CopyCheck {
     }
 
     /// Asks members, and the machine of the last start. `boot_epoch` is that of this run, or 0 before it.
-    pub(crate) async fn ask(&self, boot_epoch: u64) -> Presence {
+    pub(crate) async fn ask(&self, boot_epoch: u64) -> PresenceReport {
         let mut seed = [0; 32];
         OsRng.fill_bytes(&mut seed);
         let mut check = PresenceCheck::new(&self.identity, self.cluster, boot_epoch, &self.targets(), seed);
@@ -165,12 +165,12 @@ impl CopyCheck {
         )
     }
 
-    fn targets(&self) -> Vec<Witness> {
+    fn targets(&self) -> Vec<PresenceTarget> {
         let own = self.identity.public();
         let saved = self.store.saved_membership();
         let certified = saved.iter().flat_map(|saved| &saved.peers).filter_map(|peer| {
             let certificate = SignedCertificate::decode(&peer.certificate.0).ok()?.certificate;
-            Some(Witness {
+            Some(PresenceTarget {
                 identity: IdentityPublic::from_bytes(&certificate.identity).ok()?,
                 endpoints: peer.endpoints.clone(),
             })
@@ -178,9 +178,9 @@ impl CopyCheck {
         let configured = self
             .configured
             .iter()
-            .map(|member| Witness { identity: member.identity, endpoints: member.endpoints.clone() });
+            .map(|member| PresenceTarget { identity: member.identity, endpoints: member.endpoints.clone() });
 
-        let mut targets: Vec<Witness> = certified
+        let mut targets: Vec<PresenceTarget> = certified
             .chain(configured)
             .filter(|member| member.identity != own && !member.endpoints.is_empty())
             .collect();
@@ -188,7 +188,7 @@ impl CopyCheck {
         targets.truncate(MAX_TARGETS);
         let former =
             self.last.iter().flat_map(|last| &last.endpoints).filter(|endpoint| !self.now.endpoints.contains(endpoint));
-        targets.push(Witness { identity: own, endpoints: former.copied().collect() });
+        targets.push(PresenceTarget { identity: own, endpoints: former.copied().collect() });
         targets
     }
 

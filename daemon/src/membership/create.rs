@@ -5,7 +5,7 @@ use overlay_control::api::{InitRequest, RestoreRequest};
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{
-    CaKey, DEFAULT_VALIDITY_SECS, Family, Issuer, IssuerConfig, IssuerError, Slice, TokenRequest,
+    AddressFamily, CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig, IssuerError, PoolSlice, TokenRequest,
 };
 use overlay_wire::Prefix;
 use overlay_wire::codec::{MAX_NAME_BYTES, is_name};
@@ -78,7 +78,9 @@ pub(crate) async fn restore(
 ) -> Result<(SavedMembership, Issuer), ApiError> {
     let backup = open_export(decode_export(&request.export)?, request.passphrase).await?;
     let mut subnets = backup.spare_subnets();
-    subnets.retain(|spare| request.subnets.iter().all(|requested| Family::of(requested) != Family::of(spare)));
+    subnets.retain(|spare| {
+        request.subnets.iter().all(|requested| AddressFamily::of(requested) != AddressFamily::of(spare))
+    });
     subnets.extend(request.subnets);
 
     if labels.contains_key(overlay_wire::kubernetes::NODE_LABEL) {
@@ -123,9 +125,10 @@ fn admit_first_member(
 
 /// Refuses a pool that has no subnet for a host in one of its families.
 fn check_capacity(pool: &[Prefix]) -> Result<(), ApiError> {
-    let free = Slice::new(pool);
+    let free = PoolSlice::new(pool);
     for range in pool {
-        let (family, len) = if range.is_ipv4() { (Family::V4, SUBNET_V4) } else { (Family::V6, SUBNET_V6) };
+        let (family, len) =
+            if range.is_ipv4() { (AddressFamily::V4, SUBNET_V4) } else { (AddressFamily::V6, SUBNET_V6) };
         if free.count(family, len) > 0 {
             continue;
         }

@@ -24,10 +24,10 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::PeerTable;
 use overlay_director::revocation::RevocationReason;
-use overlay_routing::gossip::{Authority, JoinOrigin};
+use overlay_routing::gossip::{JoinOrigin, MemberAuthority};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{
-    Issuer, IssuerError, JoinContext, JoinDecision, Pending, StaleError, TokenRequest, TokenView, ca_id,
+    Issuer, IssuerError, JoinContext, JoinDecision, PendingChange, StaleError, TokenRequest, TokenView, ca_id,
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
@@ -225,7 +225,7 @@ impl IssuerTask {
     }
 
     /// Saves a change durably, applies it, and returns its result.
-    async fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, ApiError> {
+    async fn commit<T>(&mut self, pending: PendingChange<T>) -> Result<T, ApiError> {
         match self.lent_state.loan.clone() {
             None => self.write(pending.state_bytes()).await?,
             Some(loan) => {
@@ -266,10 +266,10 @@ impl IssuerTask {
         let view = self.gossip_view.view.load();
         let is_held = |key: &IdentityPublic| {
             view.members.iter().any(|member| match &member.authority {
-                Authority::Certificate(held) => {
+                MemberAuthority::Certificate(held) => {
                     held.certificate.rights.contains(Rights::ISSUER) && held.certificate.ca == ca_id(key)
                 }
-                Authority::Static => false,
+                MemberAuthority::Static => false,
             })
         };
         self.member_state.trusted.load().iter().filter(|key| is_held(key)).copied().collect()
@@ -404,7 +404,7 @@ impl IssuerTask {
     }
 
     /// Saves a member's changed certificate, and applies it.
-    async fn reissue(&mut self, pending: Pending<SignedCertificate>) -> Result<(), ApiError> {
+    async fn reissue(&mut self, pending: PendingChange<SignedCertificate>) -> Result<(), ApiError> {
         let certificate = self.commit(pending).await?;
         self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
         self.listen().await;

@@ -10,10 +10,11 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
-use overlay_routing::gossip::Introduction;
+use overlay_routing::gossip::MemberIntroduction;
 use overlay_routing::identity::IdentityPublic;
 use overlay_routing::membership::{
-    CaKey, DEFAULT_VALIDITY_SECS, GrantRefusal, Issuer, IssuerConfig, IssuerError, Node, StateError, verify_certificate,
+    CaKey, DEFAULT_VALIDITY_SECS, GrantRefusal, Issuer, IssuerConfig, IssuerError, LedgerStateError, NodeAttributes,
+    verify_certificate,
 };
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{ClusterSettings, SignedCertificate};
@@ -111,11 +112,13 @@ fn first_issuer(pod_ranges: &[Prefix], outside: &[Prefix], listen_port: u16) -> 
 /// # Errors
 /// When the state is damaged or newer than this program.
 pub(crate) fn restore(state: &SecretText) -> Result<Issuer, ApiError> {
-    let bytes = STANDARD.decode(state.reveal()).map(Zeroizing::new).map_err(|_| StateError::Damaged);
+    let bytes = STANDARD.decode(state.reveal()).map(Zeroizing::new).map_err(|_| LedgerStateError::Damaged);
     bytes.and_then(|bytes| Issuer::restore(&bytes)).map_err(|error| {
         let (code, next) = match error {
-            StateError::Newer(_) => (Code::StateNewer, "use the image that wrote it, or a newer one".to_owned()),
-            StateError::Damaged => (Code::StateDamaged, format!("restore it from a backup; otherwise {CREATE_AGAIN}")),
+            LedgerStateError::Newer(_) => (Code::StateNewer, "use the image that wrote it, or a newer one".to_owned()),
+            LedgerStateError::Damaged => {
+                (Code::StateDamaged, format!("restore it from a backup; otherwise {CREATE_AGAIN}"))
+            }
         };
         ApiError::new(code, "the Secret overlay-authority cannot be used", error.to_string(), next)
     })
@@ -133,30 +136,34 @@ pub(crate) fn subject(signed: &SignedCertificate) -> Option<HostId> {
 
 /// The node information in a certificate; `None` for other members.
 pub(crate) fn node_info(signed: &SignedCertificate, pool: &[Prefix]) -> Option<CertifiedNode> {
-    Node::of(&signed.certificate, pool).map(|Node { name, label, subnets }| CertifiedNode { name, label, subnets })
+    NodeAttributes::of(&signed.certificate, pool).map(|NodeAttributes { name, label, subnets }| CertifiedNode {
+        name,
+        label,
+        subnets,
+    })
 }
 
 /// A node as the issuer takes it.
-pub(crate) fn node(node_info: &CertifiedNode) -> Node {
+pub(crate) fn node(node_info: &CertifiedNode) -> NodeAttributes {
     let CertifiedNode { name, label, mut subnets } = node_info.clone();
     subnets.sort_unstable();
-    Node { name, label, subnets }
+    NodeAttributes { name, label, subnets }
 }
 
 /// Whether an issuer accepts a certificate as that of a node.
 pub(crate) fn is_current(issuer: &Issuer, signed: &SignedCertificate, node_info: &CertifiedNode) -> bool {
     let subject = verify_certificate(signed, &issuer.cluster(), &issuer.trusted());
     subject.is_ok_and(|identity| !issuer.revoked().contains(&identity.host_id()))
-        && Node::of(&signed.certificate, &issuer.settings().pool) == Some(node(node_info))
+        && NodeAttributes::of(&signed.certificate, &issuer.settings().pool) == Some(node(node_info))
 }
 
 /// The nodes in the ledger whose addresses the issuer's pod knows.
-pub(crate) fn seeds(issuer: &Issuer, lending: &IssuerStateLoan) -> Vec<Introduction> {
+pub(crate) fn seeds(issuer: &Issuer, lending: &IssuerStateLoan) -> Vec<MemberIntroduction> {
     let port = issuer.settings().listen_port;
     let introduce = |(name, addresses): &(String, Vec<IpAddr>)| {
         let (_, signed) = issuer.nodes().find(|(_, signed)| signed.certificate.name == *name)?;
         let endpoints = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
-        Some(Introduction { certificate: signed.clone(), endpoints })
+        Some(MemberIntroduction { certificate: signed.clone(), endpoints })
     };
     lending.seeds.iter().filter(|(name, _)| *name != lending.node.name).filter_map(introduce).take(SEEDS).collect()
 }

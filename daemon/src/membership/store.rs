@@ -118,10 +118,10 @@ impl MembershipStore {
         let loaded = TwoSlotFile::peek(&self.0.directory, ISSUER, ISSUER_VERSION)?;
         let Some(loaded) = loaded else { return Ok(None) };
         Issuer::restore(&loaded.payload).map(Some).map_err(|error| match error {
-            overlay_routing::membership::StateError::Newer(version) => {
+            overlay_routing::membership::LedgerStateError::Newer(version) => {
                 StateFileError::Newer { path: self.0.directory.path().join(ISSUER), version: version.into(), known: 1 }
             }
-            overlay_routing::membership::StateError::Damaged => StateFileError::Damaged {
+            overlay_routing::membership::LedgerStateError::Damaged => StateFileError::Damaged {
                 path: self.0.directory.path().join(ISSUER),
                 why: "its checksum matches, but its content is invalid".to_owned(),
             },

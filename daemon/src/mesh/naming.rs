@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::PacketTables;
 use overlay_plumbing::attachment::LocalAttachments;
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_services::Catalogue;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 
@@ -19,7 +19,7 @@ pub(super) struct MeshNamer<'a> {
     pub(super) tables: &'a PacketTables,
     pub(super) catalogue: &'a Catalogue,
     pub(super) attachments: &'a LocalAttachments,
-    pub(super) identities: &'a Identities,
+    pub(super) identities: &'a AddressLabels,
 }
 
 impl MeshNamer<'_> {

@@ -9,9 +9,9 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{ProposalReview, base_of, refusal};
-use overlay_definitions::trial::{self, Verdict};
+use overlay_definitions::trial::{self, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
-use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
@@ -57,10 +57,12 @@ impl DefinitionRequests {
                 Ok(Response::DefinitionChanges(self.writer.prune(&areas, request).await?.report))
             }
             DefinitionRequest::Trials => Ok(Response::Trials(trial::running(&self.writer.current(), unix_ms()))),
-            DefinitionRequest::Confirm => self.end_trials(Verdict::Confirm, None).await.map(reply),
-            DefinitionRequest::Rollback => self.end_trials(Verdict::Rollback, None).await.map(reply),
-            DefinitionRequest::ConfirmTrial { id } => self.end_trials(Verdict::Confirm, Some(id)).await.map(reply),
-            DefinitionRequest::RollbackTrial { id } => self.end_trials(Verdict::Rollback, Some(id)).await.map(reply),
+            DefinitionRequest::Confirm => self.end_trials(TrialVerdict::Confirm, None).await.map(reply),
+            DefinitionRequest::Rollback => self.end_trials(TrialVerdict::Rollback, None).await.map(reply),
+            DefinitionRequest::ConfirmTrial { id } => self.end_trials(TrialVerdict::Confirm, Some(id)).await.map(reply),
+            DefinitionRequest::RollbackTrial { id } => {
+                self.end_trials(TrialVerdict::Rollback, Some(id)).await.map(reply)
+            }
             DefinitionRequest::Lost => self.lost().await.map(Response::LostVersions),
             DefinitionRequest::Accept { versions } => self.accept(versions.into_iter().collect()).await.map(reply),
             DefinitionRequest::Restore { versions, replaces } => {
@@ -69,7 +71,7 @@ impl DefinitionRequests {
         }
     }
 
-    async fn end_trials(&self, verdict: Verdict, id: Option<TrialId>) -> Result<Done, ApiError> {
+    async fn end_trials(&self, verdict: TrialVerdict, id: Option<TrialId>) -> Result<Done, ApiError> {
         self.writer.end_trials(&self.areas(), verdict, id).await?.report.into_done()
     }
 
@@ -125,7 +127,7 @@ impl DefinitionRequests {
         let unconfirmed = self.unconfirmed().await?;
         let current = self.writer.current();
 
-        let describe = |entry: &Arc<Entry>| {
+        let describe = |entry: &Arc<DefinitionEntry>| {
             let winner = current.current(entry.key()).filter(|winner| winner.id() != entry.id());
             LostVersion {
                 key: entry.key().clone(),
@@ -182,11 +184,11 @@ impl DefinitionRequests {
         self.writer.commit(transaction, &areas, review).await?.into_done()
     }
 
-    async fn unconfirmed(&self) -> Result<Vec<Arc<Entry>>, ApiError> {
+    async fn unconfirmed(&self) -> Result<Vec<Arc<DefinitionEntry>>, ApiError> {
         self.director.call(|done| DirectorRequest::Definitions(StoreRequest::Unconfirmed(done))).await
     }
 
-    fn summary(&self, entry: &Entry) -> VersionSummary {
+    fn summary(&self, entry: &DefinitionEntry) -> VersionSummary {
         VersionSummary {
             id: entry.id(),
             author: entry.version().author.name.clone(),
@@ -195,7 +197,7 @@ impl DefinitionRequests {
         }
     }
 
-    fn plain_text(&self, entry: &Entry) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry) -> Option<String> {
         match self.areas.iter().find(|area| area.kinds().contains(&entry.key().kind)) {
             Some(area) => area.plain_text(entry, unix_ms()),
             None => entry.text_at(unix_ms()).map(str::to_owned),
@@ -207,7 +209,7 @@ impl DefinitionRequests {
     }
 }
 
-fn find_lost(current: &Definitions, mut versions: BTreeSet<VersionId>) -> Result<Vec<Arc<Entry>>, ApiError> {
+fn find_lost(current: &Definitions, mut versions: BTreeSet<VersionId>) -> Result<Vec<Arc<DefinitionEntry>>, ApiError> {
     let found = current.lost(unix_ms()).filter(|entry| versions.remove(&entry.id())).cloned().collect();
     match versions.first() {
         Some(unknown) => Err(not_found("overwritten version", &unknown.to_string(), "overlayctl changes lost")),
@@ -215,6 +217,6 @@ fn find_lost(current: &Definitions, mut versions: BTreeSet<VersionId>) -> Result
     }
 }
 
-fn dismissal(entry: &Entry) -> Edit {
-    Edit::Dismiss { key: entry.key().clone(), version: entry.id() }
+fn dismissal(entry: &DefinitionEntry) -> DefinitionEdit {
+    DefinitionEdit::Dismiss { key: entry.key().clone(), version: entry.id() }
 }

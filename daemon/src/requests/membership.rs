@@ -13,7 +13,7 @@ use overlay_control::api::{CertificateInfo, CertificateValidity, MembershipReque
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
 use overlay_director::revocation::RevocationReason;
-use overlay_routing::gossip::{Authority, CertificateStatus};
+use overlay_routing::gossip::{CertificateStatus, MemberAuthority};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
@@ -245,7 +245,7 @@ impl MembershipRequests {
             }
         }
         for member in &self.gossip_view.view.load().members {
-            if let Authority::Certificate(signed) = &member.authority {
+            if let MemberAuthority::Certificate(signed) = &member.authority {
                 known.insert(member.host, ((**signed).clone(), Some(member.standing)));
             }
         }

@@ -19,7 +19,7 @@ use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{IndirectPath, MemberState, MemberView};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::{Cipher, HostId, Prefix};
 
 use crate::requests::peers::problems::LocalContext;
@@ -59,7 +59,7 @@ impl PeerReport {
         let (view, snapshot, config) =
             (self.gossip_view.view.load(), self.packet_path.shared.snapshot.load(), self.settings.config.load());
         let now = Instant::now();
-        let subnets = |owner: Owner| -> Vec<Prefix> {
+        let subnets = |owner: PrefixOwner| -> Vec<Prefix> {
             view.rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect()
         };
         let mut shown = Vec::new();
@@ -70,7 +70,7 @@ impl PeerReport {
             status.name.clone_from(&member.name);
             status.id = Some(member.host);
             status.public_key = Some(PublicKey(*member.identity.as_bytes()));
-            status.subnets = subnets(Owner::Member(member.host));
+            status.subnets = subnets(PrefixOwner::Member(member.host));
             if let Some(record) = &member.host_record {
                 let (version, commit) = crate::process::release::parse(&record.software);
                 (status.version, status.commit) = (Some(version.to_owned()), commit.map(str::to_owned));
@@ -110,7 +110,7 @@ impl PeerReport {
             if let TunnelPeerKind::ForeignWireguard(key) = &kind {
                 status.public_key = Some(PublicKey(*key));
             }
-            status.subnets = subnets(Owner::Foreign(place as u32));
+            status.subnets = subnets(PrefixOwner::Foreign(place as u32));
             status.data = foreign_state(&self.packet_path, &peer, now);
             status.arriving = status.data;
             status.problems =

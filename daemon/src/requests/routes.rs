@@ -9,9 +9,9 @@ use std::time::Duration;
 use overlay_control::api::{RefusedRoute, RefusingMember, Response, RouteAdded, RouteDetail, RouteEntry, RouteRole};
 use overlay_control::{ApiError, Code};
 use overlay_director::ClusterView;
-use overlay_routing::gossip::Authority;
-use overlay_routing::ownership::Owner;
-use overlay_routing::rib::{Claim, ClaimSource};
+use overlay_routing::gossip::MemberAuthority;
+use overlay_routing::ownership::PrefixOwner;
+use overlay_routing::rib::{ClaimSource, RouteClaim};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
@@ -51,11 +51,11 @@ impl RouteRequests {
         view.rib.claims().iter().map(|claim| self.entry(claim)).chain(gateway_entries(&view)).collect()
     }
 
-    fn entry(&self, claim: &Claim) -> RouteEntry {
+    fn entry(&self, claim: &RouteClaim) -> RouteEntry {
         let (owner, kind) = match claim.owner {
-            Owner::Local => (self.settings.config.load().node.name.clone(), "local"),
-            Owner::Member(_) => (claim.name.clone(), "member"),
-            Owner::Foreign(_) => (claim.name.clone(), "foreign"),
+            PrefixOwner::Local => (self.settings.config.load().node.name.clone(), "local"),
+            PrefixOwner::Member(_) => (claim.name.clone(), "member"),
+            PrefixOwner::Foreign(_) => (claim.name.clone(), "foreign"),
         };
         let role = match claim.source {
             ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. } => RouteRole::Subnet,
@@ -151,7 +151,7 @@ impl RouteRequests {
                     member: member.name.clone(),
                     why: verdict.name().to_owned(),
                     // An entry in the file of a certified member would hide this host's certificate there.
-                    missing_line: (member.authority == Authority::Static
+                    missing_line: (member.authority == MemberAuthority::Static
                         && matches!(verdict, RouteVerdict::OutsideAllow | RouteVerdict::TooLong))
                     .then(|| format!("allow = [\"{prefix}\"] for [[member]] name = \"{own}\"")),
                 }),
@@ -184,8 +184,8 @@ impl RouteRequests {
     }
 }
 
-fn missing_line(claim: &Claim) -> Option<String> {
-    use overlay_routing::rib::Refusal as Why;
+fn missing_line(claim: &RouteClaim) -> Option<String> {
+    use overlay_routing::rib::ClaimRefusal as Why;
     if claim.is_certified() {
         return crate::requests::routes::grants::grant_for(claim);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::SETUP_RECORD;
 use overlay_control::{ApiError, Code};
 use overlay_director::definitions::{Proposal, ProposalReview};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ impl DefinitionArea for SetupRecordArea {
         BTreeMap::new()
     }
 
-    fn is_exported(&self, _entry: &Entry, _now_ms: u64) -> bool {
+    fn is_exported(&self, _entry: &DefinitionEntry, _now_ms: u64) -> bool {
         false
     }
 }

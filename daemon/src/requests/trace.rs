@@ -36,7 +36,7 @@ use overlay_director::PeerTable;
 use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::packet::Headers;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
@@ -131,7 +131,7 @@ impl PacketTracer {
             None => self.in_kernel(&packet, &leases).await,
         };
         // A service's address is translated on its client's host, and a foreign peer has one only as a spoke.
-        let is_translated = !matches!(self.owner(from), Some(Owner::Foreign(_)));
+        let is_translated = !matches!(self.owner(from), Some(PrefixOwner::Foreign(_)));
         let backend_step = self.backend_step(&packet).filter(|_| is_translated);
         let backend = backend_step.as_ref().and_then(|(_, backend)| *backend);
         let translated = arrival.as_ref().and_then(|arrival| arrival.translated).map(|translated| translated.dst);
@@ -299,7 +299,7 @@ impl PacketTracer {
                 return Ok(Some(addresses));
             }
             (Some(NamedObject::Service { endpoints, .. }), PacketEnd::Source) => {
-                return senders(word, endpoints, |address| self.owner(address) == Some(Owner::Local)).map(Some);
+                return senders(word, endpoints, |address| self.owner(address) == Some(PrefixOwner::Local)).map(Some);
             }
             (None, _) => {}
         }
@@ -345,13 +345,13 @@ impl PacketTracer {
             return Ok((vec![step], None));
         }
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
-        if let (Some(Owner::Member(host)), Some(Owner::Foreign(_))) = (source, target)
+        if let (Some(PrefixOwner::Member(host)), Some(PrefixOwner::Foreign(_))) = (source, target)
             && let Some(step) = self.unrouted_step(&self.gossip_view.name_of(host, &self.peer_table), packet)
         {
             return Ok((vec![step], None));
         }
         match (source, target) {
-            (Some(Owner::Member(host)), Some(Owner::Local)) => {
+            (Some(PrefixOwner::Member(host)), Some(PrefixOwner::Local)) => {
                 let (mut path, missing) = self.ask_part(host, packet).await;
                 if path.last().is_none_or(|step| step.outcome == TraceOutcome::Pass) {
                     let peer = self
@@ -363,7 +363,7 @@ impl PacketTracer {
                 }
                 Ok((path, missing))
             }
-            (Some(Owner::Foreign(_)), _) => {
+            (Some(PrefixOwner::Foreign(_)), _) => {
                 let snapshot = self.packet_path.shared.snapshot.load();
                 let Some(OwnerLocation::Peer(peer)) = snapshot.tables.owner(packet.src) else {
                     return Ok((self.part(packet, PathPart::Source, leases), None));
@@ -375,7 +375,7 @@ impl PacketTracer {
                 self.stop_peer_packet(packet, &mut path).await;
                 Ok((path, Some(missing)))
             }
-            (Some(Owner::Member(host)), _) => Err(ApiError::new(
+            (Some(PrefixOwner::Member(host)), _) => Err(ApiError::new(
                 Code::Invalid,
                 format!("{} and {} are both on other hosts", packet.src, packet.dst),
                 "a host answers only the hosts that the packet is from or to",
@@ -388,17 +388,17 @@ impl PacketTracer {
                 }
                 let mut missing = None;
                 if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
-                    match self.egress_gateway(packet).map(Owner::Member).or(target) {
-                        Some(Owner::Member(host)) => {
+                    match self.egress_gateway(packet).map(PrefixOwner::Member).or(target) {
+                        Some(PrefixOwner::Member(host)) => {
                             let (more, why) = self.ask_part(host, packet).await;
                             path.extend(more);
                             missing = why;
                         }
-                        Some(Owner::Foreign(_)) => {
+                        Some(PrefixOwner::Foreign(_)) => {
                             missing =
                                 Some("the destination is behind a foreign peer, which cannot be asked".to_owned());
                         }
-                        Some(Owner::Local) | None => {}
+                        Some(PrefixOwner::Local) | None => {}
                     }
                 }
                 Ok((path, missing))
@@ -407,13 +407,13 @@ impl PacketTracer {
     }
 
     /// The owner of an address. This host speaks for its spokes.
-    pub(super) fn owner(&self, address: IpAddr) -> Option<Owner> {
+    pub(super) fn owner(&self, address: IpAddr) -> Option<PrefixOwner> {
         if self.packet_path.shared.snapshot.load().tables.spoke(address).is_some() {
-            return Some(Owner::Local);
+            return Some(PrefixOwner::Local);
         }
         let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
         claimed.filter(|owner| {
-            *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_protected(address)
+            *owner == PrefixOwner::Local || !self.packet_path.shared.snapshot.load().tables.is_protected(address)
         })
     }
 
@@ -499,7 +499,7 @@ impl PacketTracer {
         let losers = if losers.is_empty() { "no other claims it".to_owned() } else { losers.join("; ") };
         let text = match &why.best {
             _ if tables.is_on_flannel(dst) => "its node is still on flannel, whose routes decide".to_owned(),
-            Some(claim) if claim.owner != Owner::Local && tables.is_protected(dst) => {
+            Some(claim) if claim.owner != PrefixOwner::Local && tables.is_protected(dst) => {
                 format!("{} of {} gives way to this host's own route", claim.prefix, shown(&claim.name))
             }
             Some(claim) => format!("{} of {}; {losers}", claim.prefix, shown(&claim.name)),
@@ -643,11 +643,13 @@ impl PacketTracer {
         let own = self.settings.config.load().node.name.clone();
         let is_gateway = target.is_none() && report.egress.iter().any(|rule| rule.exit.gateways.contains(&own));
         let part = match (source, target) {
-            (Some(Owner::Member(host)), _) if host == requester && (target == Some(Owner::Local) || is_gateway) => {
+            (Some(PrefixOwner::Member(host)), _)
+                if host == requester && (target == Some(PrefixOwner::Local) || is_gateway) =>
+            {
                 let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(host));
                 peer.map(|peer| PathPart::Destination(peer.index))
             }
-            (Some(Owner::Local), Some(Owner::Member(host))) if host == requester => Some(PathPart::Source),
+            (Some(PrefixOwner::Local), Some(PrefixOwner::Member(host))) if host == requester => Some(PathPart::Source),
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
@@ -668,7 +670,7 @@ impl PacketTracer {
     fn send_traced(&self, packet: &gossip::TracedPacket) -> Option<String> {
         let gossip::TracedPacket { src, dst, protocol, .. } = *packet;
         let is_echo = matches!(protocol, 1 | 58);
-        if !is_echo || self.owner(src) != Some(Owner::Local) {
+        if !is_echo || self.owner(src) != Some(PrefixOwner::Local) {
             return None;
         }
         let tuple = FlowTuple { src, dst, protocol, src_port: 0, dst_port: 0 };

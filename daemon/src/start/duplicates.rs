@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_routing::gossip::Presence;
+use overlay_routing::gossip::PresenceReport;
 
 use crate::driver::{own_endpoints, static_members};
 use crate::membership::MembershipStore;
@@ -52,7 +52,11 @@ impl DuplicateGuard {
     }
 
     /// Completes when members ignore this run because they know a newer one.
-    pub(super) fn displaced(&self, view: Arc<GossipView>, boot_epoch: u64) -> impl Future<Output = Presence> + use<> {
+    pub(super) fn displaced(
+        &self,
+        view: Arc<GossipView>,
+        boot_epoch: u64,
+    ) -> impl Future<Output = PresenceReport> + use<> {
         let check = self.check.clone();
         async move {
             loop {
@@ -69,7 +73,7 @@ impl DuplicateGuard {
     }
 
     /// Decides whether a displaced host starts a new run. A machine that began as a copy yields to a duplicate that is running.
-    pub(super) fn reclaim(&mut self, presence: Presence) -> Result<(), ApiError> {
+    pub(super) fn reclaim(&mut self, presence: PresenceReport) -> Result<(), ApiError> {
         self.newest_epoch = presence.newest_epoch;
         let Some((check, other)) = self.check.as_ref().zip(presence.running_at) else { return Ok(()) };
         if check.has_moved() || self.reclaimed_at.is_some_and(|at| at.elapsed() < RECLAIM_GAP) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::{MESH_NEEDED_FILE, PROXY_NEEDED_FILE, TakeOver};
-use overlay_routing::gossip::Presence;
+use overlay_routing::gossip::PresenceReport;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
@@ -208,7 +208,7 @@ enum StopReason {
     /// A part of the daemon ended on its own, or the daemon failed its probation.
     Failed(ApiError),
     /// Members follow a newer run of this identity.
-    Displaced(Presence),
+    Displaced(PresenceReport),
     /// A process wants to take over.
     TakeOverRequested(HandOverClient),
     /// A successor needs this daemon to stop first, for this reason.

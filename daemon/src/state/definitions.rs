@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_routing::definitions::{Definitions, FileError, Import};
+use overlay_routing::definitions::{DefinitionFileError, Definitions, ImportedVersion};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use crate::process::clock::unix_ms;
@@ -52,10 +52,10 @@ impl DefinitionState {
         let (slots, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let mut definitions = match loaded.map(|loaded| Definitions::decode(&loaded.payload, &cluster)) {
             Some(Ok(definitions)) => definitions,
-            Some(Err(FileError::Malformed(error))) => {
+            Some(Err(DefinitionFileError::Malformed(error))) => {
                 return Err(StateFileError::Damaged { path: directory.file(FILE), why: error.to_string() });
             }
-            Some(Err(error @ FileError::OtherCluster)) => {
+            Some(Err(error @ DefinitionFileError::OtherCluster)) => {
                 tracing::warn!(cause = %error, "the saved definitions are not used");
                 Definitions::without_file()
             }
@@ -84,7 +84,7 @@ impl DefinitionState {
     }
 
     /// Adds the definitions from a state file of an older release. Call it before gossip starts.
-    pub(crate) fn import(&self, imports: impl IntoIterator<Item = Import>) {
+    pub(crate) fn import(&self, imports: impl IntoIterator<Item = ImportedVersion>) {
         self.latest.send_modify(|snapshot| snapshot.definitions.import(imports, unix_ms()));
     }
 

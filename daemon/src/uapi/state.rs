@@ -12,7 +12,7 @@ use overlay_config::{Config, ForeignKind, secret};
 use overlay_control::{ApiError, Code};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore};
 use zeroize::Zeroizing;
@@ -111,7 +111,7 @@ impl WgDevice {
         for member in &view.members {
             let Some(record) = &member.host_record else { continue };
             let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(member.host));
-            let owned = view.rib.best().filter(|claim| claim.owner == Owner::Member(member.host));
+            let owned = view.rib.best().filter(|claim| claim.owner == PrefixOwner::Member(member.host));
             let subnets: Vec<Prefix> = owned.map(|claim| claim.prefix).collect();
             let fixed = ReadOnlyPeer {
                 name: member.name.clone(),

@@ -11,7 +11,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
 use overlay_definitions::older;
 use overlay_director::definitions::ProposalReview;
-use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, Remedy};
+use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, GrantRemedy};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::membership::Regrant;
@@ -124,12 +124,12 @@ impl GrantReconciler {
         let remedy = |difference: &GrantDifference| match difference
             .remedy(self.signer(difference, &heard, earlier), unix_ms())
         {
-            Remedy::Reissue if !requests.reaches_issuer() => Remedy::Wait,
+            GrantRemedy::Reissue if !requests.reaches_issuer() => GrantRemedy::Wait,
             remedy => remedy,
         };
 
         // A new certificate would hide who signed the present one, so all differences of a member wait together.
-        let waiting = seen.iter().filter(|difference| remedy(difference) == Remedy::Wait);
+        let waiting = seen.iter().filter(|difference| remedy(difference) == GrantRemedy::Wait);
         let waiting: BTreeSet<HostId> = waiting.map(|difference| difference.request.member).collect();
         let due: Vec<_> = seen.iter().filter(|difference| !waiting.contains(&difference.request.member)).collect();
         if due.is_empty() {
@@ -142,7 +142,7 @@ impl GrantReconciler {
             return Ok(());
         }
 
-        if let Some(difference) = due.iter().find(|difference| remedy(difference) == Remedy::Record) {
+        if let Some(difference) = due.iter().find(|difference| remedy(difference) == GrantRemedy::Record) {
             let Regrant { member, prefix, .. } = difference.request;
             let edits = table.record(member, prefix, &requests.held_by(member)?.grants);
             requests.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await?;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_routing::address_labels::{HostLabels, Identities};
+use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_routing::fib::Fib;
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::{Headers, Sctp, TcpFlags};
@@ -43,20 +43,20 @@ pub(crate) fn hosts(name: &str) -> Option<Vec<Prefix>> {
 }
 
 /// Hosts by name, and the known labels.
-pub(crate) struct FixedIdentities(pub(crate) Identities);
+pub(crate) struct FixedIdentities(pub(crate) AddressLabels);
 
 impl policy::HostResolver for FixedIdentities {
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         hosts(name)
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.0)
     }
 }
 
 /// Labels of addresses, as `role=web,tier=1`; those of H2 and H3 that are not listed are unknown.
-pub(crate) fn identities(list: &[(&str, &str)]) -> Identities {
+pub(crate) fn identities(list: &[(&str, &str)]) -> AddressLabels {
     let mut hosts: BTreeMap<Option<HostId>, HostLabels> = BTreeMap::new();
     for (address, labels) in list {
         let address = ip(address);
@@ -74,7 +74,7 @@ pub(crate) fn identities(list: &[(&str, &str)]) -> Identities {
         (host, Arc::new(known))
     });
     let uncertain = ["10.42.2.0/24", "fd42:0:0:2::/64", "10.42.3.0/24"].map(prefix);
-    Identities::new(hosts.collect(), uncertain.to_vec())
+    AddressLabels::new(hosts.collect(), uncertain.to_vec())
 }
 
 /// The known labels of the test world.
@@ -90,7 +90,7 @@ pub(crate) fn policy(text: &str) -> CompiledPolicy {
     policy_with(text, identities(&LABELS))
 }
 
-pub(crate) fn policy_with(text: &str, identities: Identities) -> CompiledPolicy {
+pub(crate) fn policy_with(text: &str, identities: AddressLabels) -> CompiledPolicy {
     let set: PolicySet = text.parse().expect("a valid policy in a test");
     CompiledPolicy::compile(&set, &FixedIdentities(identities))
 }

@@ -33,3 +33,7 @@ pub(crate) mod older_sites {
 pub(crate) mod proposal {
     pub use crate::proposal::ProposalReview as Review;
 }
+
+pub(crate) mod trial {
+    pub use crate::trial::TrialVerdict as Verdict;
+}

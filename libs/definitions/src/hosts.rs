@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
-use overlay_routing::membership::Reservations;
+use overlay_routing::membership::SubnetReservations;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::kubernetes::NODE_LABEL;
@@ -59,13 +59,13 @@ pub fn awaited(store: &Definitions, members: &HostDefinitions, now_ms: u64) -> H
 ///
 /// A member's count too. One that has joined under the name with other subnets has not made the rules about these safe.
 #[must_use]
-pub fn reservations(store: &Definitions, now_ms: u64) -> Reservations {
+pub fn reservations(store: &Definitions, now_ms: u64) -> SubnetReservations {
     let mut reserved = BTreeSet::new();
     for key in store.of_kind(Kind::HOST).map(|entry| entry.key()) {
         let subnets = possible_texts(store, key, now_ms).flat_map(|text| subnets_in(&key.name, text));
         reserved.extend(subnets.map(|subnet| (subnet, key.name.clone())));
     }
-    Reservations(reserved.into_iter().collect())
+    SubnetReservations(reserved.into_iter().collect())
 }
 
 /// Warns of the subnets in a proposal that their hosts cannot get.

@@ -17,12 +17,12 @@ pub mod proposal;
 pub mod stored;
 pub mod trial;
 
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 pub use overlay_wire::definition::{Key, Kind};
 
 pub use self::definition::{Definition, DefinitionSet};
 
 /// Returns the current versions of sites and the mesh, including removals.
-pub fn http_entries(store: &Definitions) -> impl Iterator<Item = &Entry> {
+pub fn http_entries(store: &Definitions) -> impl Iterator<Item = &DefinitionEntry> {
     Kind::HTTP.into_iter().flat_map(|kind| store.of_kind(kind)).map(|entry| &**entry)
 }

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, PruneRequest};
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{Content, Key, Kind, Trial};
 
 use crate::older::meaning;
@@ -98,7 +98,7 @@ impl Proposal {
     ///
     /// Writing the text on trial again confirms it, or makes it part of this trial too. A second trial carries the text before both.
     #[must_use]
-    pub fn edit(&self, key: &Key, text: Option<String>) -> Option<Edit> {
+    pub fn edit(&self, key: &Key, text: Option<String>) -> Option<DefinitionEdit> {
         let current = self.current.current(key);
         let current_text = self.current_text(key);
         let running = current.and_then(|entry| Some((entry, entry.trial_at(self.now_ms)?)));
@@ -113,7 +113,11 @@ impl Proposal {
             None => current_text,
         };
         let trial = self.trial_end_ms().map(|until_ms| Trial { until_ms, before: before.map(Cow::into_owned) });
-        Some(Edit::Write { key: key.clone(), base: current.map(|entry| entry.id()), content: Content { text, trial } })
+        Some(DefinitionEdit::Write {
+            key: key.clone(),
+            base: current.map(|entry| entry.id()),
+            content: Content { text, trial },
+        })
     }
 }
 
@@ -121,7 +125,7 @@ impl Proposal {
 #[derive(Debug, Default)]
 pub struct ProposalReview {
     /// The edits that carry it out.
-    pub edits: Vec<Edit>,
+    pub edits: Vec<DefinitionEdit>,
     /// Its errors. If there are any, no edit is made.
     pub faults: Vec<DefinitionFault>,
     /// Messages for the user.
@@ -144,7 +148,7 @@ impl ProposalReview {
 
 /// Returns the base for a change of a version. The end of a trial changes the text, so it changes the base too.
 #[must_use]
-pub fn base_of(entry: &Entry, now_ms: u64) -> BaseVersion {
+pub fn base_of(entry: &DefinitionEntry, now_ms: u64) -> BaseVersion {
     if entry.has_lapsed(now_ms) { BaseVersion::Lapsed(entry.id()) } else { BaseVersion::Version(entry.id()) }
 }
 
@@ -191,7 +195,7 @@ pub fn no_right() -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_routing::definitions::Import;
+    use overlay_routing::definitions::ImportedVersion;
     use overlay_wire::HostId;
     use overlay_wire::definition::Author;
 
@@ -203,7 +207,7 @@ mod tests {
         let content = Content { text: Some("tried".to_owned()), trial: Some(Trial { until_ms: 10, before: None }) };
         let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
         let mut definitions = Definitions::default();
-        definitions.import([Import { key: key.clone(), rank: 1, content, author }], 1);
+        definitions.import([ImportedVersion { key: key.clone(), rank: 1, content, author }], 1);
 
         let entry = definitions.current(&key).unwrap();
         assert_eq!(base_of(entry, 1), base_of(entry, 9));

@@ -8,13 +8,16 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::{Problem, RunningTrial};
 use overlay_control::{ApiError, Code, ProblemCode, Timestamp, first_names};
-pub use overlay_routing::definitions::Verdict;
-use overlay_routing::definitions::{Definitions, Edit, Entry, has_trial};
+pub use overlay_routing::definitions::TrialVerdict;
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, has_trial};
 use overlay_routing::policy::stored as policy;
 use overlay_wire::definition::{Content, Key, Kind, TrialId};
 
 pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
 use crate::older::meaning;
+
+#[doc(hidden)]
+pub use crate::former_names::trial::*;
 
 /// Returns the trials that are running, by their ends.
 #[must_use]
@@ -53,34 +56,44 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns plain writes that end the trials in effect, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`EndTrialRequest`].
+/// Returns plain writes that end the trials in effect, for callers that know no [`DefinitionEdit::EndTrial`]. The daemon uses a [`EndTrialRequest`].
 #[must_use]
-pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
-    let write = |entry: &Entry| {
+pub fn end_trials(
+    definitions: &Definitions,
+    kinds: &[Kind],
+    verdict: TrialVerdict,
+    now_ms: u64,
+) -> Vec<DefinitionEdit> {
+    let write = |entry: &DefinitionEntry| {
         let content = end_trial(definitions, entry, verdict, now_ms)?.content()?.clone();
-        Some(Edit::Write { key: entry.key().clone(), base: Some(entry.id()), content })
+        Some(DefinitionEdit::Write { key: entry.key().clone(), base: Some(entry.id()), content })
     };
     let current = kinds.iter().flat_map(|kind| definitions.of_kind(*kind));
     current.filter(|entry| entry.is_running(now_ms)).filter_map(|entry| write(entry)).collect()
 }
 
 /// Returns the edit that ends a version's trial.
-fn end_trial(store: &Definitions, entry: &Entry, verdict: Verdict, now_ms: u64) -> Option<Edit> {
+fn end_trial(
+    store: &Definitions,
+    entry: &DefinitionEntry,
+    verdict: TrialVerdict,
+    now_ms: u64,
+) -> Option<DefinitionEdit> {
     let content = if entry.key().kind == Kind::POLICY {
         policy::verdict_content(entry, verdict)?
     } else {
-        let text = entry.text_at(if verdict == Verdict::Confirm { now_ms } else { u64::MAX });
+        let text = entry.text_at(if verdict == TrialVerdict::Confirm { now_ms } else { u64::MAX });
         Content { text: text.map(|text| meaning::explicit(store, entry, text, now_ms).into_owned()), trial: None }
     };
-    Some(Edit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
+    Some(DefinitionEdit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
 }
 
 /// Whether an edit only applies a text on trial that is through another trial.
 ///
 /// That changes nothing now, but keeps the text if this trial is confirmed and the other one lapses.
 #[must_use]
-pub fn is_repetition(store: &Definitions, edit: &Edit, now_ms: u64) -> bool {
-    let Edit::Write { key, content, .. } = edit else { return false };
+pub fn is_repetition(store: &Definitions, edit: &DefinitionEdit, now_ms: u64) -> bool {
+    let DefinitionEdit::Write { key, content, .. } = edit else { return false };
     let Some(tried) = store.current(key).filter(|entry| entry.is_running(now_ms) && has_trial(key, content)) else {
         return false;
     };
@@ -106,7 +119,7 @@ pub fn reminder(id: TrialId, end_ms: u64) -> String {
 
 /// Returns the note for edits that begin a trial on top of others.
 #[must_use]
-pub fn overlap_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<String> {
+pub fn overlap_note(store: &Definitions, edits: &[DefinitionEdit], now_ms: u64) -> Option<String> {
     let tried = edits.iter().filter(|edit| edit.content().is_some_and(|content| has_trial(edit.key(), content)));
     let covered = tried.filter_map(|edit| store.current(edit.key())).filter(|entry| entry.is_running(now_ms));
 
@@ -117,10 +130,10 @@ pub fn overlap_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<
 
 /// Returns the note for edits that end a trial, so that its change is no longer rolled back.
 #[must_use]
-pub fn permanence_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<String> {
+pub fn permanence_note(store: &Definitions, edits: &[DefinitionEdit], now_ms: u64) -> Option<String> {
     let mut names = Vec::new();
     for edit in edits {
-        if let Edit::Write { key, content, .. } = edit
+        if let DefinitionEdit::Write { key, content, .. } = edit
             && let Some(entry) = store.current(key).filter(|entry| entry.is_running(now_ms))
             && !has_trial(key, content)
         {

@@ -21,7 +21,7 @@ use std::time::Instant;
 
 use overlay_control::api::{ProxyReport, ProxyState, SiteStats, TapBatch, UpstreamFailure};
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::Mirror;
+use overlay_routing::gossip::MirrorScope;
 
 use self::mesh::MeshFeature;
 pub use self::messages::{
@@ -81,7 +81,7 @@ impl Coordinator {
     }
 
     /// Notes that gossip's definitions have changed. Other kinds than those of sites and the mesh cause no round.
-    pub fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
+    pub fn handle_definitions(&mut self, definitions: &Definitions, mirror: MirrorScope) {
         self.sites.handle_definitions(definitions, mirror);
     }
 

@@ -15,7 +15,7 @@ use overlay_definitions::older;
 use overlay_plumbing::ipam::RESERVED;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
 use overlay_wire::device::Device;
@@ -61,7 +61,7 @@ pub(crate) fn filter_table(
     table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
 
     let older = members.iter().filter(|member| older::lacks_store(member));
-    let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
+    let older: BTreeSet<PrefixOwner> = older.map(|member| PrefixOwner::Member(member.host)).collect();
     let rib = context.gossip.rib();
     table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
     table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
@@ -128,10 +128,10 @@ impl DeviceFeed {
             let Some(device) = version.timed.definition.clone() else { continue };
             let is_here = device.host == context.gossip.host_id();
             let (owner, host_name) = if is_here {
-                (Owner::Local, Some(context.host_info.config.node.name.clone()))
+                (PrefixOwner::Local, Some(context.host_info.config.node.name.clone()))
             } else {
                 let member = members.iter().find(|member| member.host == device.host);
-                (Owner::Member(device.host), member.map(|member| member.name.clone()))
+                (PrefixOwner::Member(device.host), member.map(|member| member.name.clone()))
             };
 
             let is_reserved = |address| !is_here || context.inputs.openings.devices.get(address) == Some(&key.name);
@@ -162,7 +162,7 @@ impl DeviceFeed {
 }
 
 /// Whether an address is in a subnet of a host, and none of those that the host keeps for itself.
-fn may_assign(rib: &Rib, host: Owner, address: IpAddr) -> bool {
+fn may_assign(rib: &Rib, host: PrefixOwner, address: IpAddr) -> bool {
     rib.best().any(|claim| {
         claim.owner == host
             && matches!(claim.source, ClaimSource::OwnPrefix | ClaimSource::HostRecord { .. })

@@ -8,7 +8,7 @@ pub(crate) mod coordinator {
 }
 
 pub(crate) mod definitions {
-    pub use crate::definitions::ProposalReview as Review;
+    pub use crate::definitions::{ProposalReview as Review, TrialVerdict as Verdict};
 }
 
 pub(crate) mod devices {
@@ -59,6 +59,6 @@ pub(crate) mod sites {
     pub use crate::sites::{
         GossipInputs as SiteNews, LegacySiteStore as SiteBook, NameOwners as Holders, ResolvedAddresses as Resolved,
         SiteCheckpoint as Checkpoint, SiteContext as Surroundings, SitePlanner as Planner, SitesPlan as Plan,
-        active_definitions as in_force, add_placeholders as add_stand_ins,
+        TrialVerdict as Verdict, active_definitions as in_force, add_placeholders as add_stand_ins,
     };
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_routing::gossip::MemberView;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_services::Catalogue;
 use overlay_wire::policy::{Action, PolicySet, Selector};
 use overlay_wire::{HostId, Prefix};
@@ -138,7 +138,7 @@ fn announced(
     let of_network = |name: &str| {
         let mut hosts = PrefixesByHost::new();
         for block in networks.get(name).into_iter().flat_map(|network| network.blocks()) {
-            if let Some(Owner::Member(host)) = rib.owner(block.addr()) {
+            if let Some(PrefixOwner::Member(host)) = rib.owner(block.addr()) {
                 hosts.entry(host).or_default().insert(block);
             }
         }

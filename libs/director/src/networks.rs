@@ -6,7 +6,7 @@ mod stored;
 mod tests;
 
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::{GossipEvent, Mirror};
+use overlay_routing::gossip::{GossipEvent, MirrorScope};
 use overlay_wire::definition::Kind;
 
 pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
@@ -21,7 +21,7 @@ pub use crate::former_names::networks::*;
 #[derive(Debug, Default)]
 pub(crate) struct NetworkFeed {
     seen: Definitions,
-    mirror: Option<Mirror>,
+    mirror: Option<MirrorScope>,
 }
 
 impl NetworkFeed {

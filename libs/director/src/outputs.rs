@@ -11,8 +11,8 @@ use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::DesiredState;
 use overlay_routing::gossip::GossipEvent;
-use overlay_routing::peering::Gateway;
-use overlay_routing::policy::{PolicyTracker, Rules};
+use overlay_routing::peering::ServiceGateway;
+use overlay_routing::policy::{PolicyRules, PolicyTracker};
 use overlay_services::{DnsZone, IndexedCatalogue};
 use overlay_wire::HostId;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -57,7 +57,7 @@ pub struct DirectorOutputs {
     /// The DNS zone.
     pub zone: Option<DnsZone>,
     /// The gateway, if any, whose certificate names the DNS server of Kubernetes.
-    pub dns_gateway: Option<Option<Gateway>>,
+    pub dns_gateway: Option<Option<ServiceGateway>>,
     /// The pods that the pod policies know.
     pub census: Option<PodStats>,
     /// The orders for the elections on this host's links.
@@ -103,7 +103,7 @@ pub struct PolicyState {
 pub struct PolicyValidation {
     /// The kernel's part of it.
     pub host_policy: Arc<HostPolicy>,
-    pub(crate) rules: Rules,
+    pub(crate) rules: PolicyRules,
     pub(crate) parsed: Option<Arc<PolicySet>>,
 }
 

@@ -9,8 +9,8 @@ use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{HostPolicy, ServedPorts};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_routing::address_labels::{HostLabels, Identities};
-use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::address_labels::{AddressLabels, HostLabels};
+use overlay_routing::networks::{ClusterNetworks, NetworkAnnouncement};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
 use overlay_wire::Prefix;
@@ -29,9 +29,9 @@ pub struct OverlayState<'a> {
     /// Their owners.
     pub rib: &'a Rib,
     /// Which networks they are in.
-    pub networks: &'a Networks,
+    pub networks: &'a ClusterNetworks,
     /// Which labels they carry.
-    pub identities: &'a Identities,
+    pub identities: &'a AddressLabels,
     /// Which services they belong to.
     pub services: &'a Catalogue,
     /// Whether this host is a Kubernetes node.
@@ -42,8 +42,8 @@ pub struct OverlayState<'a> {
 #[derive(Debug)]
 pub struct PolicyNames<'a> {
     members: HashMap<String, Vec<Prefix>>,
-    networks: &'a Networks,
-    identities: &'a Identities,
+    networks: &'a ClusterNetworks,
+    identities: &'a AddressLabels,
     services: &'a Catalogue,
     kind: HostKind,
     /// The further addresses of this host's instances, by service.
@@ -151,7 +151,7 @@ impl HostResolver for PolicyNames<'_> {
         self.devices.prefixes(name)
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(self.identities)
     }
 }
@@ -236,14 +236,14 @@ pub fn first_host_policy_in(
     more: LastRunContext,
 ) -> HostPolicy {
     let LastRunState { networks, labels, services, served, kind } = own;
-    let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
+    let announcement = NetworkAnnouncement { host: None, name: config.node.name.clone(), decides: true, networks };
     let local =
         LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
-    let networks = Networks::new(&[announcement], &rib, Vec::new());
+    let networks = ClusterNetworks::new(&[announcement], &rib, Vec::new());
     let addresses = labels.known.into_iter().collect();
     let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
-    let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
+    let identities = AddressLabels::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
 
     let overlay = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
     let names = PolicyNames::new(config, overlay)

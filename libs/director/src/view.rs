@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::gossip::{Gossip, GossipCounters, MemberView};
-use overlay_routing::networks::Networks;
-use overlay_routing::peering::Gateway;
+use overlay_routing::networks::ClusterNetworks;
+use overlay_routing::peering::ServiceGateway;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::gossip::RouteVerdict;
 use overlay_wire::kubernetes::NODE_LABEL;
@@ -38,9 +38,9 @@ pub struct ClusterView {
     /// The counters of gossip datagrams.
     pub counters: GossipCounters,
     /// The networks of the cluster.
-    pub networks: Arc<Networks>,
+    pub networks: Arc<ClusterNetworks>,
     /// Which labels addresses carry.
-    pub identities: Arc<Identities>,
+    pub identities: Arc<AddressLabels>,
     /// Members that answer and have not said yet that they have all that this host published.
     pub unaware: Vec<HostId>,
     /// Members whose entry in the file hides their certificate.
@@ -86,14 +86,14 @@ pub struct GatewayNodes {
     /// The names of all of them.
     pub names: Vec<String>,
     /// The one that this host uses, unless it is a node itself.
-    pub chosen: Option<Gateway>,
+    pub chosen: Option<ServiceGateway>,
     /// The ranges that this host translates, if it is one of them.
     pub translated: Vec<Prefix>,
 }
 
 impl GatewayNodes {
     /// The ranges that this host reaches through its gateway, with that gateway. A member's claim on the same prefix comes first.
-    pub fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a Gateway)> {
+    pub fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a ServiceGateway)> {
         let all = self.chosen.iter().flat_map(|gateway| gateway.ranges.iter().map(move |range| (*range, gateway)));
         all.filter(|(range, _)| !rib.best().any(|claim| claim.prefix == *range))
     }

@@ -9,16 +9,16 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng as _};
 
 use super::Definitions;
-use super::entry::{Entry, has_trial};
+use super::entry::{DefinitionEntry, has_trial};
 use super::history::{self, TrialStage};
-use super::register::Register;
+use super::register::VersionRegister;
 
 /// The most keys whose branch is remembered. Forgetting a branch only makes the key's history one longer.
 const MAX_OPEN_BRANCHES: usize = 4096;
 
 /// A change to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Edit {
+pub enum DefinitionEdit {
     /// Replaces or removes a definition.
     Write {
         /// The definition.
@@ -42,7 +42,7 @@ pub enum Edit {
         /// The version on trial.
         version: VersionId,
         /// The outcome.
-        verdict: Verdict,
+        verdict: TrialVerdict,
         /// The text that the outcome leaves, without a trial.
         content: Content,
     },
@@ -50,14 +50,14 @@ pub enum Edit {
 
 /// The outcome of a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TrialVerdict {
     /// The changes stay.
     Confirm,
     /// They are taken back.
     Rollback,
 }
 
-impl Edit {
+impl DefinitionEdit {
     /// Returns the definition that it concerns.
     #[must_use]
     pub fn key(&self) -> &Key {
@@ -101,15 +101,15 @@ impl Definitions {
     ///
     /// # Errors
     /// When the store would refuse an edit.
-    pub fn after(&self, edits: Vec<Edit>, author: &Author, now_ms: u64) -> Result<Self, EditError> {
+    pub fn after(&self, edits: Vec<DefinitionEdit>, author: &Author, now_ms: u64) -> Result<Self, EditError> {
         let mut rng = ChaCha20Rng::seed_from_u64(now_ms);
         let mut after = self.clone();
 
-        for version in Editor::default().versions_for(edits, self, author, now_ms, &mut rng)? {
+        for version in DefinitionEditor::default().versions_for(edits, self, author, now_ms, &mut rng)? {
             let key = version.key.clone();
             let mut candidates = after.entries_of(&key).to_vec();
-            candidates.push(Arc::new(Entry::new(version, None)));
-            after.set(&key, Register::merge(candidates, |_| true));
+            candidates.push(Arc::new(DefinitionEntry::new(version, None)));
+            after.set(&key, VersionRegister::merge(candidates, |_| true));
         }
         Ok(after)
     }
@@ -117,15 +117,15 @@ impl Definitions {
 
 /// Turns edits into versions, and remembers the branches that this run may continue.
 #[derive(Debug, Default)]
-pub(crate) struct Editor {
+pub(crate) struct DefinitionEditor {
     open_branches: BTreeMap<Key, Branch>,
 }
 
-impl Editor {
+impl DefinitionEditor {
     /// Makes the versions of one command. Those on trial share a new trial.
     pub(crate) fn versions_for(
         &mut self,
-        edits: Vec<Edit>,
+        edits: Vec<DefinitionEdit>,
         known: &Definitions,
         author: &Author,
         now_ms: u64,
@@ -135,7 +135,8 @@ impl Editor {
         let mut versions = Vec::new();
 
         for edit in edits {
-            let Draft { mut version, marked_rank, trial_branch } = Draft::new(edit, known, author, trial, now_ms)?;
+            let DraftVersion { mut version, marked_rank, trial_branch } =
+                DraftVersion::new(edit, known, author, trial, now_ms)?;
             let own = trial_branch.unwrap_or_else(|| self.next_step(&version, rng));
             history::finish(&mut version.history, marked_rank, own);
 
@@ -164,7 +165,7 @@ impl Editor {
 }
 
 /// A version whose history still lacks its own branch.
-struct Draft {
+struct DraftVersion {
     version: Version,
     /// The rank at which it counts in the end, unless that is its own.
     marked_rank: Option<u64>,
@@ -172,8 +173,14 @@ struct Draft {
     trial_branch: Option<Branch>,
 }
 
-impl Draft {
-    fn new(edit: Edit, known: &Definitions, author: &Author, trial: TrialId, now_ms: u64) -> Result<Self, EditError> {
+impl DraftVersion {
+    fn new(
+        edit: DefinitionEdit,
+        known: &Definitions,
+        author: &Author,
+        trial: TrialId,
+        now_ms: u64,
+    ) -> Result<Self, EditError> {
         let key = edit.key().clone();
         let register = known.register(&key);
         let current = register.map(|register| &**register.current());
@@ -184,27 +191,31 @@ impl Draft {
         let follow = |content: Content| successor(key.clone(), content, register, author.clone(), now_ms);
 
         match edit {
-            Edit::Write { base, .. } if current.map(Entry::id) != base => Err(EditError::Stale(key)),
-            Edit::Write { content, .. } if has_trial(&key, &content) => {
+            DefinitionEdit::Write { base, .. } if current.map(DefinitionEntry::id) != base => {
+                Err(EditError::Stale(key))
+            }
+            DefinitionEdit::Write { content, .. } if has_trial(&key, &content) => {
                 Ok(Self::trial(follow(content), register, trial, now_ms))
             }
-            Edit::Write { content, .. } => Ok(Self::lasting(follow(content), register.zip(current), now_ms)),
-            Edit::EndTrial { version, verdict, content, .. } => {
+            DefinitionEdit::Write { content, .. } => Ok(Self::lasting(follow(content), register.zip(current), now_ms)),
+            DefinitionEdit::EndTrial { version, verdict, content, .. } => {
                 let (register, tried) = find(version)?;
                 Ok(match verdict {
-                    Verdict::Confirm => Self::lasting(follow(content), Some((register, tried)), now_ms),
-                    Verdict::Rollback => Self::rollback(follow(content), tried),
+                    TrialVerdict::Confirm => Self::lasting(follow(content), Some((register, tried)), now_ms),
+                    TrialVerdict::Rollback => Self::rollback(follow(content), tried),
                 })
             }
-            Edit::Dismiss { version, .. } if current.map(Entry::id) == Some(version) => Err(EditError::Stale(key)),
-            Edit::Dismiss { version, .. } => Ok(Self::dismissal(find(version)?.1)),
+            DefinitionEdit::Dismiss { version, .. } if current.map(DefinitionEntry::id) == Some(version) => {
+                Err(EditError::Stale(key))
+            }
+            DefinitionEdit::Dismiss { version, .. } => Ok(Self::dismissal(find(version)?.1)),
         }
     }
 
     /// Replaces one version and all those behind it, except those that stay lost.
     ///
     /// If others are ahead of that version, this one takes its place behind them.
-    fn lasting(mut version: Version, replaced: Option<(&Register, &Entry)>, now_ms: u64) -> Self {
+    fn lasting(mut version: Version, replaced: Option<(&VersionRegister, &DefinitionEntry)>, now_ms: u64) -> Self {
         let Some((register, replaced)) = replaced else {
             return Self { version, marked_rank: None, trial_branch: None };
         };
@@ -226,7 +237,7 @@ impl Draft {
     }
 
     /// Begins a trial on the base of the active version. Other trials on that base run on beneath it.
-    fn trial(mut version: Version, register: Option<&Register>, id: TrialId, now_ms: u64) -> Self {
+    fn trial(mut version: Version, register: Option<&VersionRegister>, id: TrialId, now_ms: u64) -> Self {
         let trial_branch = Some(TrialStage::Running.branch(id));
         let Some(register) = register else { return Self { version, marked_rank: Some(0), trial_branch } };
         let current = register.current();
@@ -234,7 +245,7 @@ impl Draft {
         // A trial that has covered a confirmation is not marked as over, so that this one is seen to cover that too.
         let covering: Vec<u64> =
             register.entries().iter().flat_map(|it| it.covering_trials()).map(|it| it.id).collect();
-        let has_covered = |entry: &Entry| entry.trial_branch().is_some_and(|own| covering.contains(&own.id));
+        let has_covered = |entry: &DefinitionEntry| entry.trial_branch().is_some_and(|own| covering.contains(&own.id));
 
         let others =
             register.entries()[1..].iter().rev().filter(|entry| entry.is_running(now_ms) || !has_covered(entry));
@@ -248,14 +259,14 @@ impl Draft {
     }
 
     /// Replaces a trial by a version that stands for the same base.
-    fn rollback(mut version: Version, tried: &Entry) -> Self {
+    fn rollback(mut version: Version, tried: &DefinitionEntry) -> Self {
         include(&mut version, tried, TrialStage::TakenBack);
         mark_text(&mut version, tried);
         let trial_branch = tried.trial_name().map(|id| TrialStage::TakenBack.branch(id));
         Self { version, marked_rank: Some(tried.lasting_rank()), trial_branch }
     }
 
-    fn dismissal(lost: &Entry) -> Self {
+    fn dismissal(lost: &DefinitionEntry) -> Self {
         let mut version = Version { is_dismissed: true, history: Vec::new(), ..lost.version().clone() };
         include(&mut version, lost, TrialStage::TakenBack);
         Self { version, marked_rank: lost.has_rank_mark().then(|| lost.lasting_rank()), trial_branch: None }
@@ -263,8 +274,8 @@ impl Draft {
 }
 
 /// Returns a version without a history that outranks all versions of its key.
-fn successor(key: Key, content: Content, register: Option<&Register>, author: Author, now_ms: u64) -> Version {
-    let newest = register.map(Register::newest);
+fn successor(key: Key, content: Content, register: Option<&VersionRegister>, author: Author, now_ms: u64) -> Version {
+    let newest = register.map(VersionRegister::newest);
     let at_ms = next_definition_time(newest.map_or(0, |entry| entry.plain_timestamp(u64::MAX)), now_ms);
     let next_rank = newest.map_or(0, |entry| entry.version().rank).saturating_add(1);
     let rank = if key.kind == Kind::POLICY { next_rank } else { next_rank.max(at_ms) };
@@ -275,7 +286,7 @@ fn successor(key: Key, content: Content, register: Option<&Register>, author: Au
 /// Adds a parent's history to a version's. If the parent is a trial, that gets the `stage`.
 ///
 /// The parent's own branches come last, where they are safe from being forgotten, and where a trial's base is looked for.
-fn include(version: &mut Version, parent: &Entry, stage: TrialStage) {
+fn include(version: &mut Version, parent: &DefinitionEntry, stage: TrialStage) {
     let Version { history: inherited, imported_rank, .. } = parent.version();
     version.imported_rank = version.imported_rank.max(*imported_rank);
 
@@ -284,7 +295,7 @@ fn include(version: &mut Version, parent: &Entry, stage: TrialStage) {
 }
 
 /// Gives a version of the policy the text mark of the base for which `parent` stands.
-fn mark_text(version: &mut Version, parent: &Entry) {
+fn mark_text(version: &mut Version, parent: &DefinitionEntry) {
     let (first_bytes, _) = parent.tie_breaker(u64::MAX);
     version.history.extend((first_bytes != 0).then_some(Branch { id: first_bytes, length: 0 }));
 }

@@ -20,7 +20,7 @@ const OVERHEAD_BYTES: usize = 512;
 
 /// A version as the store holds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct DefinitionEntry {
     id: VersionId,
     version: Version,
     signature: Option<Signature>,
@@ -59,7 +59,7 @@ pub fn has_trial(key: &Key, content: &Content) -> bool {
     stated_trial(key, content).is_some()
 }
 
-impl Entry {
+impl DefinitionEntry {
     /// Creates an entry. The signature is not verified.
     #[must_use]
     pub fn new(version: Version, signature: Option<Signature>) -> Self {

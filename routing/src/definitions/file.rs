@@ -12,13 +12,13 @@ use std::sync::Arc;
 use overlay_wire::codec::{DecodeError, Reader};
 
 use super::Definitions;
-use super::entry::Entry;
+use super::entry::DefinitionEntry;
 
 const HAS_OLDER_MEMBERS: u8 = 1;
 
 /// The reason why saved definitions were not loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FileError {
+pub enum DefinitionFileError {
     /// They are left over from another cluster.
     #[error("they belong to another cluster")]
     OtherCluster,
@@ -46,17 +46,17 @@ impl Definitions {
     ///
     /// # Errors
     /// When they are malformed, or belong to another cluster.
-    pub fn decode(bytes: &[u8], cluster: &[u8; 32]) -> Result<Self, FileError> {
+    pub fn decode(bytes: &[u8], cluster: &[u8; 32]) -> Result<Self, DefinitionFileError> {
         let mut reader = Reader::new(bytes);
         if reader.array("cluster id")? != *cluster {
-            return Err(FileError::OtherCluster);
+            return Err(DefinitionFileError::OtherCluster);
         }
 
         let has_older_members = reader.u8("flags")? & HAS_OLDER_MEMBERS != 0;
         let mut definitions = Self { has_older_members, ..Self::default() };
         while !reader.rest().is_empty() {
             let length = reader.u32("version length")?;
-            let entry = Entry::decode(reader.bytes("version", length as usize)?)?;
+            let entry = DefinitionEntry::decode(reader.bytes("version", length as usize)?)?;
             definitions.extend([Arc::new(entry)]);
         }
         Ok(definitions)

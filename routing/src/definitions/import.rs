@@ -6,11 +6,11 @@ use overlay_wire::definition::{Author, Content, Key, Kind, Version};
 use overlay_wire::gossip::services::takes_effect_in;
 
 use super::Definitions;
-use super::entry::Entry;
+use super::entry::DefinitionEntry;
 
 /// A version from the records or files of an older release. The caller has checked its text and its publisher's right.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Import {
+pub struct ImportedVersion {
     /// The definition.
     pub key: Key,
     /// The policy's revision, or else the version's timestamp in Unix milliseconds.
@@ -21,7 +21,7 @@ pub struct Import {
     pub author: Author,
 }
 
-impl Import {
+impl ImportedVersion {
     /// Whether it is dated so far ahead that it does not count yet. It has to be imported again later.
     #[must_use]
     pub fn is_early(&self, now_ms: u64) -> bool {
@@ -29,7 +29,7 @@ impl Import {
     }
 
     /// Returns the entry to store, unless the store knows better.
-    pub(super) fn into_entry(self, known: &Definitions, now_ms: u64) -> Option<Entry> {
+    pub(super) fn into_entry(self, known: &Definitions, now_ms: u64) -> Option<DefinitionEntry> {
         let Self { key, rank, content, author } = self;
         let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
 
@@ -53,13 +53,13 @@ impl Import {
             at_ms,
             author,
         };
-        (is_new && version.is_well_formed()).then(|| Entry::new(version, None))
+        (is_new && version.is_well_formed()).then(|| DefinitionEntry::new(version, None))
     }
 }
 
 impl Definitions {
     /// Adds versions from the state files of an older release, if they are new.
-    pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
+    pub fn import(&mut self, imports: impl IntoIterator<Item = ImportedVersion>, now_ms: u64) {
         for import in imports {
             // The file's copy of the active version may lack the settings of a later release.
             if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {

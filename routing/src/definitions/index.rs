@@ -6,17 +6,17 @@ use std::sync::Arc;
 use overlay_wire::definition::VersionId;
 use overlay_wire::definition::message::{Digest, MAX_LISTED, Response, Subtree};
 
-use super::entry::Entry;
+use super::entry::DefinitionEntry;
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
-    entries: BTreeMap<VersionId, Arc<Entry>>,
+pub(crate) struct VersionIndex {
+    entries: BTreeMap<VersionId, Arc<DefinitionEntry>>,
     /// The digests by the first byte of the ids, so that no request makes this host visit all entries.
     digests: BTreeMap<u8, u128>,
 }
 
-impl Index {
-    pub(crate) fn get(&self, id: VersionId) -> Option<&Arc<Entry>> {
+impl VersionIndex {
+    pub(crate) fn get(&self, id: VersionId) -> Option<&Arc<DefinitionEntry>> {
         self.entries.get(&id)
     }
 
@@ -48,7 +48,7 @@ impl Index {
         Response::Digests(digests)
     }
 
-    pub(super) fn insert(&mut self, entry: Arc<Entry>) {
+    pub(super) fn insert(&mut self, entry: Arc<DefinitionEntry>) {
         let id = entry.id();
         if self.entries.insert(id, entry).is_none() {
             self.toggle(id);

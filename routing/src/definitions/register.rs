@@ -5,25 +5,25 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::entry::{Entry, LAPSED};
+use super::entry::{DefinitionEntry, LAPSED};
 
 /// The most versions of one key. Beyond that the oldest go, beginning with those whose loss was accepted.
 const MAX_VERSIONS: usize = 32;
 
 /// The versions of one key, the greatest first. There is at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Register(Vec<Arc<Entry>>);
+pub struct VersionRegister(Vec<Arc<DefinitionEntry>>);
 
-impl Register {
+impl VersionRegister {
     /// Returns the active version, which may be a removal.
     #[must_use]
-    pub fn current(&self) -> &Arc<Entry> {
+    pub fn current(&self) -> &Arc<DefinitionEntry> {
         &self.0[0]
     }
 
     /// Returns the version that is active at a time, when more trials may have lapsed than the store has ended.
     #[must_use]
-    pub fn in_force(&self, now_ms: u64) -> &Arc<Entry> {
+    pub fn in_force(&self, now_ms: u64) -> &Arc<DefinitionEntry> {
         match &self.0[..] {
             [only] => only,
             all => all.iter().max_by_key(|entry| self.sort_key(entry, now_ms)).unwrap_or(self.current()),
@@ -32,13 +32,13 @@ impl Register {
 
     /// Returns the version with the highest rank, which the next one has to exceed. It may have been taken back.
     #[must_use]
-    pub fn newest(&self) -> &Arc<Entry> {
+    pub fn newest(&self) -> &Arc<DefinitionEntry> {
         self.0.iter().max_by_key(|entry| entry.precedence()).unwrap_or(self.current())
     }
 
     /// Returns the version that comes into force if the current one is taken back, unless that is its own base.
     #[must_use]
-    pub fn covered(&self, now_ms: u64) -> Option<&Arc<Entry>> {
+    pub fn covered(&self, now_ms: u64) -> Option<&Arc<DefinitionEntry>> {
         let current = self.current();
         let next = self.0.get(1).filter(|_| current.is_running(now_ms))?;
         (self.sort_key(next, now_ms) > self.sort_key(current, u64::MAX)).then_some(next)
@@ -47,9 +47,9 @@ impl Register {
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.
     ///
     /// A running trial is never among them. One that was taken back is, if its base is lost.
-    pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
+    pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
         let winner = self.in_force(now_ms);
-        let is_lost = move |entry: &Entry| {
+        let is_lost = move |entry: &DefinitionEntry| {
             self.is_unknown_to(entry, winner, now_ms)
                 && !entry.is_running(now_ms)
                 && entry.text_at(now_ms) != winner.text_at(now_ms)
@@ -65,13 +65,19 @@ impl Register {
 
     /// Returns all versions, the greatest first.
     #[must_use]
-    pub fn entries(&self) -> &[Arc<Entry>] {
+    pub fn entries(&self) -> &[Arc<DefinitionEntry>] {
         &self.0
     }
 
     /// Whether a version outlasts the replacement of one ahead of it by a new text, because it stands for a change that is lost.
     #[must_use]
-    pub fn stays_lost(&self, entry: &Entry, replaced: &Entry, new_text: Option<&str>, now_ms: u64) -> bool {
+    pub fn stays_lost(
+        &self,
+        entry: &DefinitionEntry,
+        replaced: &DefinitionEntry,
+        new_text: Option<&str>,
+        now_ms: u64,
+    ) -> bool {
         // A version that only equals the text on trial is lost unless the trial is confirmed.
         let text = entry.text_at(u64::MAX);
         self.is_unknown_to(entry, replaced, now_ms)
@@ -80,7 +86,7 @@ impl Register {
     }
 
     /// Whether `winner` hides a lasting change, `entry` or its base, that nobody has knowingly given up.
-    pub(super) fn is_unknown_to(&self, entry: &Entry, winner: &Entry, now_ms: u64) -> bool {
+    pub(super) fn is_unknown_to(&self, entry: &DefinitionEntry, winner: &DefinitionEntry, now_ms: u64) -> bool {
         let mut others = self.0.iter().filter(|other| other.id() != entry.id());
         if entry.id() == winner.id() || entry.version().is_dismissed || others.clone().any(|it| it.supersedes(entry)) {
             return false;
@@ -96,7 +102,7 @@ impl Register {
     }
 
     /// Returns the key by which the active version is the greatest.
-    fn sort_key<'a>(&self, entry: &'a Entry, now_ms: u64) -> impl Ord + use<'a> {
+    fn sort_key<'a>(&self, entry: &'a DefinitionEntry, now_ms: u64) -> impl Ord + use<'a> {
         let is_taken_back = entry.is_taken_back(now_ms);
         let rank = if entry.is_running(now_ms) {
             entry.version().rank
@@ -112,7 +118,7 @@ impl Register {
         (!is_replaced, rank, entry.tie_breaker(now_ms), !is_taken_back, entry.precedence())
     }
 
-    fn has_successor_of_base(&self, entry: &Entry) -> bool {
+    fn has_successor_of_base(&self, entry: &DefinitionEntry) -> bool {
         let base = entry.lasting_branch();
         base.is_some() && self.0.iter().any(|other| other.lasting_branch() != base && other.includes_base_of(entry))
     }
@@ -121,13 +127,17 @@ impl Register {
     ///
     /// A version without a valid signature cannot be passed on. So it does not push out a signed one, which the other members go on
     /// offering.
-    pub(super) fn merge(mut candidates: Vec<Arc<Entry>>, is_signed: impl Fn(&Entry) -> bool) -> Option<Self> {
-        let signed_at = |entry: &Entry| (is_signed(entry), entry.signature().map(|signature| signature.at_ms));
+    pub(super) fn merge(
+        mut candidates: Vec<Arc<DefinitionEntry>>,
+        is_signed: impl Fn(&DefinitionEntry) -> bool,
+    ) -> Option<Self> {
+        let signed_at =
+            |entry: &DefinitionEntry| (is_signed(entry), entry.signature().map(|signature| signature.at_ms));
         candidates.sort_by(|a, b| b.precedence().cmp(&a.precedence()).then_with(|| signed_at(b).cmp(&signed_at(a))));
         candidates.dedup_by_key(|entry| entry.id());
 
         // Only a version that stays pushes others out. The imported echo of a version claims to replace more than the version does.
-        let mut entries: Vec<Arc<Entry>> = Vec::new();
+        let mut entries: Vec<Arc<DefinitionEntry>> = Vec::new();
         for candidate in candidates {
             let is_obsolete =
                 entries.iter().any(|kept| kept.supersedes(&candidate) && (is_signed(kept) || !is_signed(&candidate)));
@@ -137,9 +147,9 @@ impl Register {
         }
 
         let unordered = Self(entries);
-        let mut ordered: Vec<&Arc<Entry>> = unordered.0.iter().collect();
+        let mut ordered: Vec<&Arc<DefinitionEntry>> = unordered.0.iter().collect();
         ordered.sort_by_key(|&entry| Reverse(unordered.sort_key(entry, LAPSED)));
-        let mut entries: Vec<Arc<Entry>> = ordered.into_iter().cloned().collect();
+        let mut entries: Vec<Arc<DefinitionEntry>> = ordered.into_iter().cloned().collect();
 
         while entries.len() > MAX_VERSIONS {
             let dismissed = (1..entries.len()).rfind(|&index| entries[index].version().is_dismissed);
@@ -150,6 +160,6 @@ impl Register {
 }
 
 /// Whether a version confirms a trial that `trial` had covered, itself or by way of another trial.
-fn was_confirmed_beneath(entry: &Entry, trial: &Entry) -> bool {
+fn was_confirmed_beneath(entry: &DefinitionEntry, trial: &DefinitionEntry) -> bool {
     entry.covering_trials().any(|covering| trial.version().history.contains(&covering))
 }

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use overlay_wire::definition::{Content, Key, Kind, Version};
 
 use super::Definitions;
-use super::edit::{Edit, EditError};
-use super::entry::Entry;
-use super::import::Import;
-use super::index::Index;
-use super::register::Register;
-use super::signers::{Signers, SigningKey};
+use super::edit::{DefinitionEdit, EditError};
+use super::entry::DefinitionEntry;
+use super::import::ImportedVersion;
+use super::index::VersionIndex;
+use super::register::VersionRegister;
+use super::signers::{DefinitionSigners, SigningKey};
 
 /// The size beyond which an author adds nothing.
 const MAX_WRITTEN_BYTES: usize = 64 << 20;
@@ -31,11 +31,11 @@ pub(super) const MIN_REMOVAL_AGE_MS: u64 = 24 * 3600 * 1000;
 const ENDORSEMENTS_PER_STEP: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct Replica {
+pub(crate) struct DefinitionReplica {
     definitions: Definitions,
-    signers: Signers,
+    signers: DefinitionSigners,
     horizon_ms: u64,
-    index: Index,
+    index: VersionIndex,
     /// The keys with a version that is not signed.
     unsigned: BTreeSet<Key>,
     bytes: usize,
@@ -45,7 +45,7 @@ pub(crate) struct Replica {
     trust_epoch: u64,
 }
 
-impl Replica {
+impl DefinitionReplica {
     pub(crate) fn definitions(&self) -> &Definitions {
         &self.definitions
     }
@@ -54,11 +54,11 @@ impl Replica {
         self.bytes == 0
     }
 
-    pub(crate) fn signers(&self) -> &Signers {
+    pub(crate) fn signers(&self) -> &DefinitionSigners {
         &self.signers
     }
 
-    pub(crate) fn index(&self) -> &Index {
+    pub(crate) fn index(&self) -> &VersionIndex {
         &self.index
     }
 
@@ -89,7 +89,7 @@ impl Replica {
         self.definitions.has_older_members |= saved.has_older_members && !self.is_empty();
     }
 
-    pub(crate) fn set_signers(&mut self, signers: Signers) {
+    pub(crate) fn set_signers(&mut self, signers: DefinitionSigners) {
         if signers != self.signers {
             self.signers = signers;
             self.review_signatures();
@@ -97,7 +97,7 @@ impl Replica {
     }
 
     /// Whether a version from a member is within the limits, beside `pending_bytes` of others.
-    pub(crate) fn admits(&self, entry: &Entry, pending_bytes: usize, now_ms: u64) -> bool {
+    pub(crate) fn admits(&self, entry: &DefinitionEntry, pending_bytes: usize, now_ms: u64) -> bool {
         // The limit grows with time, so there is always a higher rank. It is too high to depend on a correct clock.
         let max_rank = now_ms.saturating_add(1 << 52);
         let replaced_bytes = self.definitions.entries_of(entry.key()).iter().filter(|known| entry.supersedes(known));
@@ -108,12 +108,12 @@ impl Replica {
     }
 
     /// Whether a signed version has replaced this one, so that merging it would change nothing.
-    pub(crate) fn is_obsolete(&self, entry: &Entry) -> bool {
+    pub(crate) fn is_obsolete(&self, entry: &DefinitionEntry) -> bool {
         self.definitions.entries_of(entry.key()).iter().any(|known| known.supersedes(entry) && self.is_signed(known))
     }
 
     /// Merges versions whose signatures, if they have any, are genuine.
-    pub(crate) fn merge(&mut self, entries: impl IntoIterator<Item = Arc<Entry>>) {
+    pub(crate) fn merge(&mut self, entries: impl IntoIterator<Item = Arc<DefinitionEntry>>) {
         for entry in entries {
             let mut candidates = self.definitions.entries_of(entry.key()).to_vec();
             candidates.push(Arc::clone(&entry));
@@ -133,7 +133,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn import(&mut self, import: Import, now_ms: u64) {
+    pub(crate) fn import(&mut self, import: ImportedVersion, now_ms: u64) {
         if !import.is_early(now_ms)
             && let Some(entry) = import.into_entry(&self.definitions, now_ms)
             && self.admits(&entry, 0, now_ms)
@@ -148,7 +148,7 @@ impl Replica {
         versions: Vec<Version>,
         key: SigningKey<'_>,
         now_ms: u64,
-    ) -> Result<Vec<Arc<Entry>>, EditError> {
+    ) -> Result<Vec<Arc<DefinitionEntry>>, EditError> {
         let mut entries = Vec::new();
         let mut bytes = self.bytes;
 
@@ -180,7 +180,7 @@ impl Replica {
         }
 
         let keys = self.unsigned.iter().filter(|unsigned| self.signers.may_sign(key.host, unsigned.kind));
-        let endorsed: Vec<Arc<Entry>> = keys
+        let endorsed: Vec<Arc<DefinitionEntry>> = keys
             .flat_map(|unsigned| self.definitions.entries_of(unsigned))
             .filter(|entry| !self.is_signed(entry) && !self.is_before_horizon(entry))
             .take(ENDORSEMENTS_PER_STEP)
@@ -190,7 +190,7 @@ impl Replica {
     }
 
     /// Returns the versions that are not signed, and that make this host differ from the other members. They are active or lost.
-    pub(crate) fn unconfirmed(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
+    pub(crate) fn unconfirmed(&self, now_ms: u64) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
         let mut unconfirmed = Vec::new();
         for register in self.unsigned.iter().filter_map(|key| self.definitions.register(key)) {
             let signed = register.entries().iter().find(|entry| self.is_signed(entry));
@@ -211,7 +211,7 @@ impl Replica {
     }
 
     /// Returns the edit that moves the horizon, if there are too many removals.
-    pub(crate) fn next_horizon(&self, now_ms: u64) -> Option<Edit> {
+    pub(crate) fn next_horizon(&self, now_ms: u64) -> Option<DefinitionEdit> {
         let removals = self.definitions.registers().filter(|register| is_removed(register, now_ms));
         let mut times: Vec<u64> = removals.map(|register| signed_at(register.current())).collect();
         if times.len() < MAX_REMOVALS {
@@ -226,16 +226,16 @@ impl Replica {
 
         let key = Key::new(Kind::HORIZON, "");
         let base = self.definitions.current(&key).map(|entry| entry.id());
-        Some(Edit::Write { key, base, content: Content { text: Some(horizon_ms.to_string()), trial: None } })
+        Some(DefinitionEdit::Write { key, base, content: Content { text: Some(horizon_ms.to_string()), trial: None } })
     }
 
     /// Applies a new horizon, and signs again what has to outlive it.
-    pub(crate) fn move_horizon(&mut self, horizon: Vec<Arc<Entry>>, key: SigningKey<'_>, now_ms: u64) {
-        let signed: Vec<Arc<Entry>> =
+    pub(crate) fn move_horizon(&mut self, horizon: Vec<Arc<DefinitionEntry>>, key: SigningKey<'_>, now_ms: u64) {
+        let signed: Vec<Arc<DefinitionEntry>> =
             self.definitions.entries().filter(|entry| self.is_signed(entry)).cloned().collect();
         self.merge(horizon);
 
-        let renewed: Vec<Arc<Entry>> = signed
+        let renewed: Vec<Arc<DefinitionEntry>> = signed
             .iter()
             .filter(|entry| self.is_before_horizon(entry) && self.definitions.register(entry.key()).is_some())
             .map(|entry| Arc::new(key.sign(entry.version().clone(), now_ms)))
@@ -243,13 +243,13 @@ impl Replica {
         self.merge(renewed);
     }
 
-    fn is_signed(&self, entry: &Entry) -> bool {
+    fn is_signed(&self, entry: &DefinitionEntry) -> bool {
         let has_right =
             entry.signature().is_some_and(|signature| self.signers.may_sign(signature.signer, entry.key().kind));
         has_right && !self.is_before_horizon(entry)
     }
 
-    fn is_before_horizon(&self, entry: &Entry) -> bool {
+    fn is_before_horizon(&self, entry: &DefinitionEntry) -> bool {
         signed_at(entry) < self.horizon_ms
     }
 
@@ -265,15 +265,15 @@ impl Replica {
         }
     }
 
-    fn replace(&mut self, key: &Key, candidates: Vec<Arc<Entry>>) {
+    fn replace(&mut self, key: &Key, candidates: Vec<Arc<DefinitionEntry>>) {
         for entry in self.definitions.entries_of(key) {
             self.index.remove(entry.id());
             self.bytes -= entry.bytes();
         }
         self.unsigned.remove(key);
 
-        let register = Register::merge(candidates, |entry| self.is_signed(entry));
-        for entry in register.iter().flat_map(Register::entries) {
+        let register = VersionRegister::merge(candidates, |entry| self.is_signed(entry));
+        for entry in register.iter().flat_map(VersionRegister::entries) {
             self.bytes += entry.bytes();
             if self.is_signed(entry) {
                 self.index.insert(Arc::clone(entry));
@@ -289,12 +289,12 @@ impl Replica {
     }
 }
 
-fn signed_at(entry: &Entry) -> u64 {
+fn signed_at(entry: &DefinitionEntry) -> u64 {
     entry.signature().map_or(entry.version().at_ms, |signature| signature.at_ms)
 }
 
 /// Whether a definition is gone for good at a time, and no loss is waiting for an answer.
-fn is_removed(register: &Register, now_ms: u64) -> bool {
+fn is_removed(register: &VersionRegister, now_ms: u64) -> bool {
     let content = &register.current().version().content;
     content.text_at(now_ms).is_none() && content.trial_at(now_ms).is_none() && register.lost(now_ms).next().is_none()
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Kind, Signature, Version};
 
-use super::entry::Entry;
+use super::entry::DefinitionEntry;
 use crate::identity::{IdentityKey, IdentityPublic};
 
 /// The source of a host's right to change definitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum SignerScope {
     /// A valid certificate with the `policy` permission, which covers every kind.
     Certified,
     /// An entry in the configuration, which does not cover the policy, grants and devices.
@@ -18,27 +18,27 @@ pub(crate) enum Scope {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Signer {
+pub(crate) struct DefinitionSigner {
     pub(crate) identity: IdentityPublic,
-    pub(crate) scope: Scope,
+    pub(crate) scope: SignerScope,
 }
 
 /// The members that may change definitions now, including this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Signers(pub(crate) BTreeMap<HostId, Signer>);
+pub(crate) struct DefinitionSigners(pub(crate) BTreeMap<HostId, DefinitionSigner>);
 
-impl Signers {
+impl DefinitionSigners {
     pub(crate) fn contains(&self, host: HostId) -> bool {
         self.0.contains_key(&host)
     }
 
     pub(crate) fn may_sign(&self, host: HostId, kind: Kind) -> bool {
         let needs_certificate = matches!(kind, Kind::POLICY | Kind::SHADOW_POLICY | Kind::GRANT | Kind::DEVICE);
-        self.0.get(&host).is_some_and(|signer| signer.scope == Scope::Certified || !needs_certificate)
+        self.0.get(&host).is_some_and(|signer| signer.scope == SignerScope::Certified || !needs_certificate)
     }
 
     /// Whether an entry bears the genuine signature of a host that has the permission.
-    pub(crate) fn verify(&self, entry: &Entry, cluster: &[u8; 32]) -> bool {
+    pub(crate) fn verify(&self, entry: &DefinitionEntry, cluster: &[u8; 32]) -> bool {
         let Some(signature) = entry.signature() else { return false };
         let Some(signer) = self.0.get(&signature.signer) else { return false };
 
@@ -57,9 +57,9 @@ pub(crate) struct SigningKey<'a> {
 }
 
 impl SigningKey<'_> {
-    pub(super) fn sign(self, version: Version, at_ms: u64) -> Entry {
+    pub(super) fn sign(self, version: Version, at_ms: u64) -> DefinitionEntry {
         let mut bytes = [[0; 32]; 2];
         bytes.as_flattened_mut().copy_from_slice(&self.identity.sign(&version.signed_bytes(self.cluster, at_ms)));
-        Entry::new(version, Some(Signature { signer: self.host, at_ms, bytes }))
+        DefinitionEntry::new(version, Some(Signature { signer: self.host, at_ms, bytes }))
     }
 }

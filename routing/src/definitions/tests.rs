@@ -35,43 +35,45 @@ fn author() -> Author {
 
 struct Host {
     identity: IdentityKey,
-    replica: Replica,
-    editor: Editor,
+    replica: DefinitionReplica,
+    editor: DefinitionEditor,
     rng: ChaCha20Rng,
 }
 
 impl Host {
     fn new(number: u8) -> Self {
-        let signer = |key: IdentityKey| (key.host_id(), Signer { identity: key.public(), scope: Scope::Certified });
-        let mut replica = Replica::default();
-        replica.set_signers(Signers((0..3).map(identity).map(signer).collect()));
+        let signer = |key: IdentityKey| {
+            (key.host_id(), DefinitionSigner { identity: key.public(), scope: SignerScope::Certified })
+        };
+        let mut replica = DefinitionReplica::default();
+        replica.set_signers(DefinitionSigners((0..3).map(identity).map(signer).collect()));
         Self {
             identity: identity(number),
             replica,
-            editor: Editor::default(),
+            editor: DefinitionEditor::default(),
             rng: ChaCha20Rng::seed_from_u64(number.into()),
         }
     }
 
-    fn sign(&mut self, edit: Edit, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
+    fn sign(&mut self, edit: DefinitionEdit, now_ms: u64) -> Result<Vec<Arc<DefinitionEntry>>, EditError> {
         let versions =
             self.editor.versions_for(vec![edit], self.replica.definitions(), &author(), now_ms, &mut self.rng)?;
         self.replica.sign(versions, signing_key(&self.identity), now_ms)
     }
 
-    fn put(&mut self, key: Key, content: Content, now_ms: u64) -> Arc<Entry> {
+    fn put(&mut self, key: Key, content: Content, now_ms: u64) -> Arc<DefinitionEntry> {
         let base = self.replica.definitions().current(&key).map(|entry| entry.id());
-        let mut entries = self.sign(Edit::Write { key, base, content }, now_ms).unwrap();
+        let mut entries = self.sign(DefinitionEdit::Write { key, base, content }, now_ms).unwrap();
         self.replica.merge(entries.clone());
         entries.remove(0)
     }
 
-    fn write(&mut self, text: &str, now_ms: u64) -> Arc<Entry> {
+    fn write(&mut self, text: &str, now_ms: u64) -> Arc<DefinitionEntry> {
         self.put(site(), content(text), now_ms)
     }
 
     fn import(&mut self, text: &str, rank: u64) {
-        self.replica.import(Import { key: site(), rank, content: content(text), author: author() }, rank);
+        self.replica.import(ImportedVersion { key: site(), rank, content: content(text), author: author() }, rank);
     }
 
     fn text(&self) -> Option<&str> {
@@ -90,7 +92,7 @@ fn edit_from_an_outdated_version_is_refused() {
     host.write("two", 2);
 
     for base in [None, Some(first.id())] {
-        let edit = Edit::Write { key: site(), base, content: content("three") };
+        let edit = DefinitionEdit::Write { key: site(), base, content: content("three") };
         assert_eq!(host.sign(edit, 3), Err(EditError::Stale(site())));
     }
 }
@@ -104,7 +106,7 @@ fn loss_outlasts_later_changes_until_it_is_accepted() {
     host.write("fourth", 4);
     assert_eq!(host.lost(), ["deny"]);
 
-    let dismissal = host.sign(Edit::Dismiss { key: site(), version: overwritten.id() }, 5).unwrap();
+    let dismissal = host.sign(DefinitionEdit::Dismiss { key: site(), version: overwritten.id() }, 5).unwrap();
     host.replica.merge(dismissal);
     assert_eq!((host.text(), host.lost()), (Some("fourth"), vec![]));
 
@@ -161,8 +163,10 @@ fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
 
     let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
     let tried = host.put(site(), Content { trial, ..content("tried") }, 30);
-    host.replica
-        .import(Import { key: site(), rank: 30, content: tried.version().content.clone(), author: author() }, 30);
+    host.replica.import(
+        ImportedVersion { key: site(), rank: 30, content: tried.version().content.clone(), author: author() },
+        30,
+    );
 
     host.replica.merge([first]);
     assert_eq!(host.replica.definitions().entries_of(&site()), [tried]);
@@ -216,7 +220,7 @@ fn version_right_after_a_trial_is_an_echo_only_in_formats_without_trials() {
         let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
         let rank = host.put(key.clone(), Content { trial, ..content("tried") }, 30).plain_timestamp(40);
 
-        host.replica.import(Import { key: key.clone(), rank, content: content("old"), author: author() }, 30);
+        host.replica.import(ImportedVersion { key: key.clone(), rank, content: content("old"), author: author() }, 30);
         assert_eq!(host.replica.definitions().text(&key, 30), Some(expected));
     }
 }
@@ -227,7 +231,7 @@ fn copy_in_an_older_file_does_not_strip_unknown_settings() {
     let rank = host.write(r#"{"a":1,"later":2}"#, 1).version().rank;
 
     let mut definitions = host.replica.definitions().clone();
-    definitions.import([Import { key: site(), rank, content: content(r#"{"a":1}"#), author: author() }], 2);
+    definitions.import([ImportedVersion { key: site(), rank, content: content(r#"{"a":1}"#), author: author() }], 2);
     assert_eq!(&definitions, host.replica.definitions());
 }
 
@@ -240,7 +244,8 @@ fn forgotten_removal_cannot_be_undone_by_a_replay() {
     host.put(site(), removal.clone(), 2);
     for number in 0..MAX_REMOVALS as u64 {
         let key = Key::new(Kind::SITE, number.to_string());
-        host.replica.import(Import { key, rank: 3 + number, content: removal.clone(), author: author() }, number);
+        host.replica
+            .import(ImportedVersion { key, rank: 3 + number, content: removal.clone(), author: author() }, number);
     }
     assert_eq!(host.replica.next_horizon(MIN_REMOVAL_AGE_MS), None);
 
@@ -279,7 +284,7 @@ fn file_loads_as_it_was_and_only_in_its_cluster() {
 
     let bytes = host.replica.definitions().encode(&CLUSTER);
     assert_eq!(&Definitions::decode(&bytes, &CLUSTER).unwrap(), host.replica.definitions());
-    assert_eq!(Definitions::decode(&bytes, &[8; 32]), Err(FileError::OtherCluster));
+    assert_eq!(Definitions::decode(&bytes, &[8; 32]), Err(DefinitionFileError::OtherCluster));
     assert!(Definitions::decode(&bytes[..bytes.len() - 1], &CLUSTER).is_err());
 }
 

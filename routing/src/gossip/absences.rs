@@ -19,7 +19,7 @@ use super::view::{CertificateStatus, DownReason, MemberView};
 
 /// What an issuer knows of the silent members.
 #[derive(Debug, Default)]
-pub struct Absences {
+pub struct AbsenceTracker {
     /// The members that are gone, each with the start of its silence. That is `None` if it began before a restart.
     gone: BTreeMap<HostId, Option<Instant>>,
     /// For each member, the last observation that did not have it.
@@ -29,14 +29,14 @@ pub struct Absences {
 
 /// The short-lived members that have been silent for their time.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Overdue {
+pub struct OverdueMembers {
     /// Those that are gone.
     pub gone: Vec<HostId>,
     /// Those that may be running on the larger side of a partition.
     pub doubtful: Vec<HostId>,
 }
 
-impl Absences {
+impl AbsenceTracker {
     /// Starts with the members that an earlier run knew to be gone. They stay so until they answer.
     #[must_use]
     pub fn restore(gone: BTreeSet<HostId>) -> Self {
@@ -51,7 +51,7 @@ impl Absences {
     }
 
     /// Takes note of the members' states. Call it every few seconds, so that it sees the majorities as they were.
-    pub fn observe(&mut self, members: &[MemberView], now: Instant) -> Overdue {
+    pub fn observe(&mut self, members: &[MemberView], now: Instant) -> OverdueMembers {
         let unknown_at = |member: &MemberView| self.unknown_at.get(&member.host).copied().unwrap_or(self.observed_at);
         self.unknown_at = members.iter().map(|member| (member.host, unknown_at(member))).collect();
         self.observed_at = Some(now);
@@ -61,7 +61,7 @@ impl Absences {
         let newly_gone = silent.filter(|member| self.was_connected(&voters, member.since));
         self.gone = gone.iter().chain(newly_gone).map(|member| (member.host, Some(member.since))).collect();
 
-        let mut overdue = Overdue::default();
+        let mut overdue = OverdueMembers::default();
         for member in members.iter().filter(|member| is_overdue(member, now)) {
             let list = if self.gone.contains_key(&member.host) { &mut overdue.gone } else { &mut overdue.doubtful };
             list.push(member.host);
@@ -81,7 +81,7 @@ impl Absences {
     /// Whether the members that were heard after a time show that the issuer was not cut off.
     fn was_connected(&self, voters: &[&MemberView], since: Instant) -> bool {
         // The issuer counts too.
-        let mut all = Votes { voters: 1, heard: 1 };
+        let mut all = VoteCount { voters: 1, heard: 1 };
         let mut lasting = all;
         let mut has_newcomer = false;
 
@@ -102,12 +102,12 @@ impl Absences {
 }
 
 #[derive(Clone, Copy)]
-struct Votes {
+struct VoteCount {
     voters: usize,
     heard: usize,
 }
 
-impl Votes {
+impl VoteCount {
     fn add(&mut self, is_heard: bool) {
         self.voters += 1;
         self.heard += usize::from(is_heard);

@@ -43,7 +43,7 @@ impl BoxKey {
 }
 
 /// The stage of a replacement.
-pub(super) enum Stage {
+pub(super) enum ReplacementStage {
     Steady,
     /// The next key is accepted, but not published yet.
     Preparing {
@@ -60,7 +60,7 @@ pub(super) enum Stage {
 pub(super) struct BoxKeys {
     /// The key in this host's HOST record.
     pub(super) current: BoxKey,
-    pub(super) stage: Stage,
+    pub(super) stage: ReplacementStage,
     made: Instant,
     /// The same by the wall clock, in Unix milliseconds, which goes on while a machine is suspended.
     made_ms: Option<u64>,
@@ -72,7 +72,7 @@ impl BoxKeys {
     pub(super) fn new(secret: StaticSecret, now: Instant) -> Self {
         Self {
             current: BoxKey::new(secret),
-            stage: Stage::Steady,
+            stage: ReplacementStage::Steady,
             made: now,
             made_ms: None,
             age_by_wall_clock: Duration::ZERO,
@@ -111,16 +111,16 @@ impl BoxKeys {
     }
 
     pub(super) fn is_replacing(&self) -> bool {
-        !matches!(self.stage, Stage::Steady)
+        !matches!(self.stage, ReplacementStage::Steady)
     }
 
     /// Makes the prepared key the current one, and keeps the former one until `until`.
     pub(super) fn begin_overlap(&mut self, until: Instant, now: Instant) {
-        let Stage::Preparing { next, .. } = &mut self.stage else { return };
+        let ReplacementStage::Preparing { next, .. } = &mut self.stage else { return };
         // The secret is copied and the stage then dropped where it is, because a move would leave its bytes behind.
         std::mem::swap(&mut self.current, next);
         let former = BoxKey { secret: next.secret.clone(), public: next.public };
-        self.stage = Stage::Overlap { former, until };
+        self.stage = ReplacementStage::Overlap { former, until };
         self.made = now;
         self.made_ms = None;
         self.age_by_wall_clock = Duration::ZERO;
@@ -129,8 +129,8 @@ impl BoxKeys {
     /// The key with this public half, if its secret still exists.
     pub(super) fn find(&self, public: &[u8; 32]) -> Option<&BoxKey> {
         let other = match &self.stage {
-            Stage::Steady => None,
-            Stage::Preparing { next: key, .. } | Stage::Overlap { former: key, .. } => Some(key),
+            ReplacementStage::Steady => None,
+            ReplacementStage::Preparing { next: key, .. } | ReplacementStage::Overlap { former: key, .. } => Some(key),
         };
         std::iter::once(&self.current).chain(other).find(|key| key.public == *public)
     }

@@ -11,8 +11,8 @@ use overlay_wire::gossip::{Message, TraceAnswer, TracedPacket};
 use rand_core::RngCore as _;
 
 use super::outbox::Outbox;
-use super::peers::Peers;
-use super::transport::Transport;
+use super::peers::GossipPeers;
+use super::transport::GossipTransport;
 use super::view::GossipEvent;
 
 /// The maximum number of outstanding queries. The oldest is dropped first.
@@ -21,7 +21,7 @@ const MAX_QUERIES: usize = 256;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Subject {
+enum QueryKind {
     Reach,
     Clock,
     Trace,
@@ -30,7 +30,7 @@ enum Subject {
 #[derive(Debug, Clone, Copy)]
 struct OutstandingQuery {
     host: HostId,
-    kind: Subject,
+    kind: QueryKind,
     sent: Instant,
 }
 
@@ -50,7 +50,7 @@ impl OutstandingQueries {
     }
 
     /// Removes the query that an answer belongs to, and returns its round-trip time.
-    fn answered(&mut self, nonce: u64, host: HostId, kind: Subject, now: Instant) -> Option<Duration> {
+    fn answered(&mut self, nonce: u64, host: HostId, kind: QueryKind, now: Instant) -> Option<Duration> {
         let asked = self.0.get(&nonce).filter(|asked| asked.host == host && asked.kind == kind)?;
         let took = now.saturating_duration_since(asked.sent);
         self.0.remove(&nonce);
@@ -63,7 +63,7 @@ impl OutstandingQueries {
     }
 
     /// Probes a member now, and tries first contact if it is not reachable.
-    pub(super) fn check(&mut self, transport: &mut Transport, member: HostId, now: Instant) {
+    pub(super) fn check(&mut self, transport: &mut GossipTransport, member: HostId, now: Instant) {
         let nonce = transport.rng.next_u64();
         let Some(peer) = transport.peers.get_mut(&member) else { return };
         if !peer.state.is_reachable() {
@@ -71,17 +71,17 @@ impl OutstandingQueries {
         }
         if peer.pair.is_some() {
             let message = Message::Probe { nonce, plain: peer.plain_ours };
-            self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Reach, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Reach, sent: now });
             transport.send(member, &message);
         }
     }
 
     /// Asks a member for its clock; false when it cannot be reached.
-    pub(super) fn ask_clock(&mut self, transport: &mut Transport, member: HostId, now: Instant) -> bool {
+    pub(super) fn ask_clock(&mut self, transport: &mut GossipTransport, member: HostId, now: Instant) -> bool {
         let answers = can_answer(&transport.peers, member);
         if answers {
             let nonce = transport.rng.next_u64();
-            self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Clock, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Clock, sent: now });
             transport.send(member, &Message::ClockRequest { nonce });
         }
         answers
@@ -90,7 +90,7 @@ impl OutstandingQueries {
     /// Asks a member what it would do with a packet. Returns the nonce of the query.
     pub(super) fn ask_trace(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         member: HostId,
         packet: TracedPacket,
         now: Instant,
@@ -99,14 +99,14 @@ impl OutstandingQueries {
             return None;
         }
         let nonce = transport.rng.next_u64();
-        self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Trace, sent: now });
+        self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Trace, sent: now });
         transport.send(member, &Message::TraceRequest { nonce, packet });
         Some(nonce)
     }
 
     /// The round-trip time of an on-demand probe; `None` for any other probe.
     pub(super) fn handle_ack(&mut self, host: HostId, nonce: u64, now: Instant) -> Option<Duration> {
-        self.answered(nonce, host, Subject::Reach, now)
+        self.answered(nonce, host, QueryKind::Reach, now)
     }
 
     /// Reports the answer to a trace query.
@@ -118,7 +118,7 @@ impl OutstandingQueries {
         answer: TraceAnswer,
         now: Instant,
     ) {
-        if self.answered(nonce, host, Subject::Trace, now).is_some() {
+        if self.answered(nonce, host, QueryKind::Trace, now).is_some() {
             outbox.emit(GossipEvent::TraceAnswered { nonce, answer });
         }
     }
@@ -132,13 +132,13 @@ impl OutstandingQueries {
         unix_ms: u64,
         now: Instant,
     ) -> bool {
-        let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) else { return false };
+        let Some(round_trip) = self.answered(nonce, host, QueryKind::Clock, now) else { return false };
         outbox.emit(GossipEvent::ClockAnswered { host, unix_ms, round_trip });
         true
     }
 }
 
 /// Whether a member is reachable and there is a channel to it.
-fn can_answer(peers: &Peers, member: HostId) -> bool {
+fn can_answer(peers: &GossipPeers, member: HostId) -> bool {
     peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.pair.is_some())
 }

@@ -17,16 +17,16 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use super::limiter::{ContactLimiter, SourceKind};
 use super::local::LocalHost;
 use super::peer::{MAX_PENDING_CONTACTS, Peer, PendingContact};
-use super::peers::Peers;
+use super::peers::GossipPeers;
 use super::presence::{OpenedQuery, PresenceResponder};
 use super::reconnect;
-use super::reconnect::Reunion;
-use super::store::Store;
-use super::transport::Transport;
+use super::reconnect::Reconnector;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
 use super::view::GossipEvent;
-use crate::crypto::{AckTranscript, IntroduceKeys, Sealed, diffie_hellman, introduce_signed_bytes, seal};
+use crate::crypto::{AckTranscript, IntroduceKeys, SealedPayload, diffie_hellman, introduce_signed_bytes, seal};
 use crate::identity::IdentityPublic;
-use crate::mark::{Mark, mark_nonce};
+use crate::mark::{ContactMark, mark_nonce};
 
 /// With this many members down, sealed probes replace three of every four first contacts.
 const MANY_UNREACHABLE: u32 = 16;
@@ -39,7 +39,7 @@ const JUST_HEARD: Duration = Duration::from_millis(500);
 const ALARM_GAP: Duration = Duration::from_secs(60);
 
 /// Makes and answers first contacts.
-pub(super) struct Contacts {
+pub(super) struct ContactHandler {
     local: Arc<LocalHost>,
     /// Counts the INTRODUCEs sent in this run.
     pub(super) introduce_counter: u64,
@@ -48,20 +48,20 @@ pub(super) struct Contacts {
     tags: BTreeMap<[u8; 8], HostId>,
     /// The number of members awaiting first contact, counted once a second.
     unreachable_count: u32,
-    reconnector: Reunion,
+    reconnector: Reconnector,
     pub(super) presence: PresenceResponder,
 }
 
 /// The content of a datagram that is sealed to this host's identity.
 pub(super) enum FirstContact {
-    Introduce(Box<(Introducer, IntroduceContent)>),
+    Introduce(Box<(VerifiedIntroduce, IntroduceContent)>),
     Query(Box<OpenedQuery>),
     /// An INTRODUCE that has an unverified statement of the recovery key in place of a certificate.
     Notice(Box<Record>),
 }
 
 /// An INTRODUCE whose signature was verified.
-pub(super) struct Introducer {
+pub(super) struct VerifiedIntroduce {
     pub(super) host: HostId,
     from: SocketAddr,
     ephemeral: [u8; 32],
@@ -71,9 +71,9 @@ pub(super) struct Introducer {
     stamp: (u64, u64),
 }
 
-impl Contacts {
+impl ContactHandler {
     pub(super) fn new(local: Arc<LocalHost>, now: Instant) -> Self {
-        let reconnector = Reunion::new(local.host);
+        let reconnector = Reconnector::new(local.host);
         Self {
             local,
             introduce_counter: 0,
@@ -86,7 +86,7 @@ impl Contacts {
     }
 
     /// Counts the members that do not answer; the more there are, the longer the pauses.
-    pub(super) fn count_awaited(&mut self, peers: &Peers) {
+    pub(super) fn count_awaited(&mut self, peers: &GossipPeers) {
         self.unreachable_count = peers.values().filter(|peer| peer.contact.next.is_some()).count() as u32;
     }
 
@@ -96,7 +96,7 @@ impl Contacts {
     }
 
     /// Tries a few other members that are down, now that one is back.
-    pub(super) fn retry_others(&mut self, transport: &mut Transport, now: Instant) {
+    pub(super) fn retry_others(&mut self, transport: &mut GossipTransport, now: Instant) {
         self.reconnector.retry_others(transport, now);
     }
 
@@ -118,13 +118,13 @@ impl Contacts {
         header: &[u8],
         now: Instant,
     ) -> bool {
-        Mark::verify(recipient, header).is_some_and(|mark| self.limiter.allow_marked(source_of(from), mark, now))
+        ContactMark::verify(recipient, header).is_some_and(|mark| self.limiter.allow_marked(source_of(from), mark, now))
     }
 
     /// Whether the rate limit lets an INTRODUCE pass.
     pub(super) fn allow_introduce(
         &mut self,
-        transport: &Transport,
+        transport: &GossipTransport,
         from: SocketAddr,
         header: &[u8],
         now: Instant,
@@ -139,7 +139,13 @@ impl Contacts {
     }
 
     /// Sends an INTRODUCE to every address of a member and schedules the next.
-    pub(super) fn send_introduce(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+    pub(super) fn send_introduce(
+        &mut self,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
+        host: HostId,
+        now: Instant,
+    ) {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let hurried =
             peer.contact.retried_early_at.is_some_and(|at| now.saturating_duration_since(at) < reconnect::GAP);
@@ -176,8 +182,8 @@ impl Contacts {
     /// Sends one INTRODUCE to these addresses of a member.
     pub(super) fn introduce_at(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         host: HostId,
         addresses: &[SocketAddr],
         now: Instant,
@@ -202,8 +208,8 @@ impl Contacts {
     /// Sends an INTRODUCE that awaits no answer, so its recipient need not be a member. `record` takes the certificate's place.
     pub(super) fn send_unacknowledged(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         recipient: &IdentityPublic,
         addresses: &[SocketAddr],
         record: Option<&Record>,
@@ -217,7 +223,7 @@ impl Contacts {
     fn seal_introduce(
         &mut self,
         rng: &mut ChaCha20Rng,
-        store: &Store,
+        store: &RecordStore,
         recipient: &IdentityPublic,
         certificate: Option<&Record>,
         now: Instant,
@@ -252,11 +258,11 @@ impl Contacts {
     /// Opens an INTRODUCE and verifies its signature. The sender must be a member or present a certificate.
     pub(super) fn open_introduce(
         &self,
-        peers: &Peers,
+        peers: &GossipPeers,
         revoked: &BTreeSet<HostId>,
         from: SocketAddr,
         ephemeral: &[u8; 32],
-        sealed: &Sealed<'_>,
+        sealed: &SealedPayload<'_>,
     ) -> Option<FirstContact> {
         let keys = IntroduceKeys::new(&self.local.identity.to_x25519(), &PublicKey::from(*ephemeral))?;
         let key = keys.introduce_key(&self.local.cluster, self.local.host, ephemeral);
@@ -280,7 +286,7 @@ impl Contacts {
         let has_own_records = content.record.key == record_key(host)
             && content.certificate.as_ref().is_none_or(|record| record.key == certificate_key(host));
         let stamp = (content.boot_epoch, content.counter);
-        let introducer = Introducer { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp };
+        let introducer = VerifiedIntroduce { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp };
         has_own_records.then(|| FirstContact::Introduce(Box::new((introducer, content))))
     }
 
@@ -288,8 +294,13 @@ impl Contacts {
     ///
     /// A member calls a host that is down at all its addresses, and either copy may be read first when the host returns. Following
     /// the other family would move the pair there and back. The host's own first rounds soon show whether that is needed.
-    pub(super) fn defers_other_family(&self, peers: &mut Peers, introducer: &Introducer, now: Instant) -> bool {
-        let Introducer { host, from, .. } = *introducer;
+    pub(super) fn defers_other_family(
+        &self,
+        peers: &mut GossipPeers,
+        introducer: &VerifiedIntroduce,
+        now: Instant,
+    ) -> bool {
+        let VerifiedIntroduce { host, from, .. } = *introducer;
         let Some(peer) = peers.get_mut(&host) else { return false };
         let is_other_family = peer.address().is_some_and(|usual| usual.is_ipv4() != from.is_ipv4());
         if !is_other_family || StreamId::at(from).is_some() {
@@ -310,15 +321,20 @@ impl Contacts {
     }
 
     /// Sends the answer to an INTRODUCE.
-    pub(super) fn answer_introduce(&self, transport: &mut Transport, store: &Store, introducer: &Introducer) {
+    pub(super) fn answer_introduce(
+        &self,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
+        introducer: &VerifiedIntroduce,
+    ) {
         if let Some(record) = store.get(&record_key(self.local.host)) {
             self.answer_with(transport, introducer, record.clone());
         }
     }
 
     /// The same with another record: that of the authority which has removed the sender.
-    pub(super) fn answer_with(&self, transport: &mut Transport, introducer: &Introducer, record: Record) {
-        let &Introducer { host, from: to, ref ephemeral, nonce, ref keys, .. } = introducer;
+    pub(super) fn answer_with(&self, transport: &mut GossipTransport, introducer: &VerifiedIntroduce, record: Record) {
+        let &VerifiedIntroduce { host, from: to, ref ephemeral, nonce, ref keys, .. } = introducer;
         let own = &transport.box_keys.current;
         let Some(box_shared) = diffie_hellman(&own.secret, &PublicKey::from(*ephemeral)) else { return };
         let box_key = own.public;
@@ -343,10 +359,10 @@ impl Contacts {
     /// Opens the answer to one of our INTRODUCEs. Returns its sender, its content and when the INTRODUCE was sent.
     pub(super) fn open_ack(
         &self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         tag: [u8; 8],
         box_key: &[u8; 32],
-        sealed: &Sealed<'_>,
+        sealed: &SealedPayload<'_>,
     ) -> Option<(HostId, IntroduceAckContent, Instant)> {
         let host = self.tags.get(&tag).copied();
         let found = host.and_then(|host| Some((host, transport.peers.get(&host)?.awaits_contact(&tag)?)));
@@ -367,7 +383,7 @@ impl Contacts {
         peer: &Peer,
         at: usize,
         box_key: &[u8; 32],
-        sealed: &Sealed<'_>,
+        sealed: &SealedPayload<'_>,
     ) -> Option<(IntroduceAckContent, Instant)> {
         let host = peer.host;
         let pending = peer.contact.pending.get(at)?;
@@ -388,9 +404,9 @@ impl Contacts {
     }
 }
 
-impl Introducer {
+impl VerifiedIntroduce {
     /// Accepts the INTRODUCE if it comes from a member and is not a replay. It is counted either way.
-    pub(super) fn accept(&self, transport: &mut Transport, now: Instant) -> bool {
+    pub(super) fn accept(&self, transport: &mut GossipTransport, now: Instant) -> bool {
         let Self { host, from, stamp, .. } = *self;
         let before = transport.newest_before_removal(host);
         let Some(peer) = transport.peers.get_mut(&host) else {

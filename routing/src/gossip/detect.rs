@@ -11,11 +11,11 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Message, PlainStatus};
 use rand_core::RngCore as _;
 
-use super::indirect_state::Path;
-use super::peer::{HELP_RATE, Outcomes, ProbeStage, Verification};
-use super::peers::Peers;
+use super::indirect_state::DatagramPath;
+use super::peer::{FailureVerification, HELP_RATE, LossHistory, ProbeStage};
+use super::peers::GossipPeers;
 use super::replacement;
-use super::transport::Transport;
+use super::transport::GossipTransport;
 use super::view::{DownReason, GossipEvent, MemberState};
 
 /// Time from the start of one round of a verification to the next.
@@ -38,16 +38,16 @@ const MAX_LOSSES: u32 = 4;
 const INDIRECT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the probe rounds, and probes for other members.
-pub(super) struct Detector {
+pub(super) struct FailureDetector {
     last_probed: Option<HostId>,
-    indirect_probes: Errands,
+    indirect_probes: IndirectProbes,
     /// Loss of round trips to members that are alive.
-    loss: Outcomes,
+    loss: LossHistory,
 }
 
 /// A probe made for another member.
 #[derive(Debug, Clone, Copy)]
-struct Errand {
+struct IndirectProbe {
     requester: HostId,
     nonce: u64,
     target: HostId,
@@ -56,13 +56,13 @@ struct Errand {
 
 /// The probes made for others. In a partition every member asks for help at once, so no request may cost a pass over all of them.
 #[derive(Default)]
-struct Errands {
-    by_nonce: BTreeMap<u64, Errand>,
+struct IndirectProbes {
+    by_nonce: BTreeMap<u64, IndirectProbe>,
     /// The same nonces, the oldest first.
     by_age: BTreeSet<(Instant, u64)>,
 }
 
-impl Errands {
+impl IndirectProbes {
     /// Forgets those that have expired, and tells whether one more fits.
     fn make_space(&mut self, now: Instant) -> bool {
         while let Some(&(sent, nonce)) = self.by_age.first()
@@ -74,13 +74,13 @@ impl Errands {
         self.by_age.len() < MAX_INDIRECT_PROBES
     }
 
-    fn insert(&mut self, nonce: u64, indirect_probe: Errand) {
+    fn insert(&mut self, nonce: u64, indirect_probe: IndirectProbe) {
         self.by_nonce.insert(nonce, indirect_probe);
         self.by_age.insert((indirect_probe.sent, nonce));
     }
 
     /// Ends the probe that `target` has answered.
-    fn take(&mut self, nonce: u64, target: HostId) -> Option<Errand> {
+    fn take(&mut self, nonce: u64, target: HostId) -> Option<IndirectProbe> {
         let indirect_probe = *self.by_nonce.get(&nonce).filter(|indirect_probe| indirect_probe.target == target)?;
         self.by_age.remove(&(indirect_probe.sent, nonce));
         self.by_nonce.remove(&nonce)
@@ -104,14 +104,14 @@ pub(super) struct AnsweredRound {
     outdated: bool,
 }
 
-impl Detector {
+impl FailureDetector {
     pub(super) fn new(own: HostId) -> Self {
         // Each host starts at a different member. Otherwise hosts that started together would probe in lockstep.
-        Self { last_probed: Some(own), indirect_probes: Errands::default(), loss: Outcomes::default() }
+        Self { last_probed: Some(own), indirect_probes: IndirectProbes::default(), loss: LossHistory::default() }
     }
 
     /// Starts one tick's probes: every member in a small cluster, or the next few in a large one.
-    pub(super) fn probe_tick(&mut self, transport: &mut Transport, now: Instant) {
+    pub(super) fn probe_tick(&mut self, transport: &mut GossipTransport, now: Instant) {
         let mut hosts: Vec<HostId> = transport
             .peers
             .after(self.last_probed)
@@ -130,7 +130,7 @@ impl Detector {
     }
 
     /// Advances a round whose deadline has passed.
-    pub(super) fn probe_deadline(&self, transport: &mut Transport, host: HostId, now: Instant) {
+    pub(super) fn probe_deadline(&self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let (timeout, repetition) = (peer.probe_timeout(), peer.probe_repetition().unwrap_or_default());
         let is_reachable = peer.state.is_reachable();
@@ -166,7 +166,7 @@ impl Detector {
         helpers.into_iter().for_each(|helper| transport.send(helper, &Message::IndirectProbe { nonce, target: host }));
     }
 
-    fn round_failed(&self, transport: &mut Transport, host: HostId, reached_by_others: bool, now: Instant) {
+    fn round_failed(&self, transport: &mut GossipTransport, host: HostId, reached_by_others: bool, now: Instant) {
         let has_helpers = transport.peers.values().any(|peer| peer.host != host && peer.state == MemberState::Up);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let sent = 1 + u32::from(peer.probe.take().is_some_and(|probe| probe.repeated.is_some()));
@@ -181,7 +181,7 @@ impl Detector {
         }
         let verification = &mut peer.verification;
         if verification.failed == 0 {
-            *verification = Verification { started: Some(now), loss_before, ..Verification::default() };
+            *verification = FailureVerification { started: Some(now), loss_before, ..FailureVerification::default() };
         }
         verification.failed += 1;
         verification.reached_by_others += u32::from(reached_by_others);
@@ -202,8 +202,12 @@ impl Detector {
         }
         if verdict && by_others * 2 >= failed {
             // Others can reach it, so only our path is broken. Restart the count.
-            peer.verification =
-                Verification { started: Some(now), loss_before, next: Some(now + ROUND_GAP * 2), ..Default::default() };
+            peer.verification = FailureVerification {
+                started: Some(now),
+                loss_before,
+                next: Some(now + ROUND_GAP * 2),
+                ..Default::default()
+            };
             peer.verification.failed = 1;
             if peer.state != MemberState::Degraded {
                 peer.state = MemberState::Degraded;
@@ -223,9 +227,9 @@ impl Detector {
     /// Handles the answer to a probe. Returns the round that it ends, unless the probe was made for another member.
     pub(super) fn handle_ack(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         host: HostId,
-        from: Path,
+        from: DatagramPath,
         nonce: u64,
         now: Instant,
     ) -> Option<AnsweredRound> {
@@ -260,7 +264,7 @@ impl Detector {
     /// Probes `target` for another member.
     pub(super) fn handle_indirect_probe(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         requester: HostId,
         nonce: u64,
         target: HostId,
@@ -279,7 +283,7 @@ impl Detector {
             return;
         }
         let own_nonce = transport.rng.next_u64();
-        self.indirect_probes.insert(own_nonce, Errand { requester, nonce, target, sent: now });
+        self.indirect_probes.insert(own_nonce, IndirectProbe { requester, nonce, target, sent: now });
         let Some(plain) = transport.peers.get(&target).map(|peer| peer.plain_ours) else { return };
         transport.send(target, &Message::Probe { nonce: own_nonce, plain });
     }
@@ -292,7 +296,7 @@ impl Detector {
 
 impl AnsweredRound {
     /// Reports what the round showed, and probes again if the member needs a newer plain status.
-    pub(super) fn finish(self, transport: &mut Transport, now: Instant) {
+    pub(super) fn finish(self, transport: &mut GossipTransport, now: Instant) {
         let Self { host, validated, heard, outdated } = self;
         if let Some(source) = validated {
             transport.outbox.emit(GossipEvent::SourceValidated { host, source });
@@ -308,9 +312,9 @@ impl AnsweredRound {
 
 /// Marks a member as up, because it answered something that only it could have received. Returns its previous state
 /// unless it already counted as up, as a suspect does.
-pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> Option<MemberState> {
+pub(super) fn mark_up(transport: &mut GossipTransport, host: HostId, now: Instant) -> Option<MemberState> {
     let peer = transport.peers.get_mut(&host)?;
-    peer.verification = Verification::default();
+    peer.verification = FailureVerification::default();
     peer.contact.next = None;
     let was = peer.state;
     if was == MemberState::Up {
@@ -322,21 +326,27 @@ pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> 
     if was == MemberState::Suspect {
         return None;
     }
-    (peer.outcomes, peer.rounds) = (Outcomes::default(), Outcomes::default());
+    (peer.outcomes, peer.rounds) = (LossHistory::default(), LossHistory::default());
     peer.offers.clear();
     peer.paths.note_first_contact(now);
     transport.outbox.emit(GossipEvent::MemberUp { host });
     Some(was)
 }
 
-pub(super) fn handle_probe(transport: &mut Transport, host: HostId, from: Path, nonce: u64, plain: PlainStatus) {
+pub(super) fn handle_probe(
+    transport: &mut GossipTransport,
+    host: HostId,
+    from: DatagramPath,
+    nonce: u64,
+    plain: PlainStatus,
+) {
     note_plain(transport, host, plain);
     let Some(ours) = transport.peers.get(&host).map(|peer| peer.plain_ours) else { return };
     transport.answer(host, &Message::Ack { nonce, plain: ours, observed: from.direct() }, from);
 }
 
 /// Notes that `helper` reached `target` for us.
-pub(super) fn handle_indirect_ack(peers: &mut Peers, helper: HostId, nonce: u64, target: HostId) {
+pub(super) fn handle_indirect_ack(peers: &mut GossipPeers, helper: HostId, nonce: u64, target: HostId) {
     if let Some(peer) = peers.get_mut(&target)
         && let Some(probe) = peer.probe.as_mut().filter(|it| it.nonce == nonce && it.stage == ProbeStage::Indirect)
     {
@@ -345,7 +355,7 @@ pub(super) fn handle_indirect_ack(peers: &mut Peers, helper: HostId, nonce: u64,
 }
 
 /// Another member could not reach `suspect`, so check for ourselves, subject to a rate limit.
-pub(super) fn handle_suspect(transport: &mut Transport, suspect: HostId, now: Instant) {
+pub(super) fn handle_suspect(transport: &mut GossipTransport, suspect: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&suspect) else { return };
     let recent = peer.last_rumour.is_some_and(|last| now.saturating_duration_since(last) < RUMOUR_GAP);
     if recent || peer.state != MemberState::Up || peer.probe.is_some() {
@@ -356,11 +366,11 @@ pub(super) fn handle_suspect(transport: &mut Transport, suspect: HostId, now: In
 }
 
 /// Called after this process has stalled, when missing answers are not the members' fault.
-pub(super) fn clear_suspicions(peers: &mut Peers, now: Instant) {
+pub(super) fn clear_suspicions(peers: &mut GossipPeers, now: Instant) {
     for peer in peers.values_mut() {
         peer.probe = None;
         if peer.state.is_reachable() {
-            peer.verification = Verification::default();
+            peer.verification = FailureVerification::default();
             if peer.state == MemberState::Suspect {
                 peer.state = MemberState::Up;
                 peer.since = now;
@@ -370,7 +380,7 @@ pub(super) fn clear_suspicions(peers: &mut Peers, now: Instant) {
 }
 
 /// Notes the plain status that came with a probe or its answer.
-pub(super) fn note_plain(transport: &mut Transport, host: HostId, plain: PlainStatus) {
+pub(super) fn note_plain(transport: &mut GossipTransport, host: HostId, plain: PlainStatus) {
     // An older member withdraws its status for a moment when this host's box key changes, with plain packets still under way.
     let is_paused = transport.peers.get(&host).is_some_and(|peer| replacement::pauses_plain(transport, peer));
     if is_paused && plain == PlainStatus::Unknown {
@@ -384,7 +394,7 @@ pub(super) fn note_plain(transport: &mut Transport, host: HostId, plain: PlainSt
 }
 
 /// Changes our plain status for a member, and sends it with a probe at once.
-pub(super) fn set_plain_status(transport: &mut Transport, member: HostId, plain: PlainStatus, now: Instant) {
+pub(super) fn set_plain_status(transport: &mut GossipTransport, member: HostId, plain: PlainStatus, now: Instant) {
     if let Some(peer) = transport.peers.get_mut(&member)
         && peer.plain_ours != plain
     {
@@ -397,7 +407,7 @@ pub(super) fn set_plain_status(transport: &mut Transport, member: HostId, plain:
 
 /// Probes every member immediately, for example after this host's address changed. The kernel chooses the source
 /// address.
-pub(super) fn probe_now(transport: &mut Transport, now: Instant) {
+pub(super) fn probe_now(transport: &mut GossipTransport, now: Instant) {
     let hosts: Vec<HostId> = transport.peers.keys().copied().collect();
     for host in hosts {
         let Some(peer) = transport.peers.get_mut(&host) else { continue };
@@ -416,12 +426,12 @@ mod tests {
 
     #[test]
     fn errand_frees_its_place_when_answered_forgotten_or_expired() {
-        let (start, mut indirect_probes) = (Instant::now(), Errands::default());
+        let (start, mut indirect_probes) = (Instant::now(), IndirectProbes::default());
         let [requester, silent, answering, removed] = [1, 2, 3, 4].map(|byte| HostId([byte; 16]));
         let mut nonces = 0..;
-        let mut admitted = |indirect_probes: &mut Errands, target, attempts: usize, sent| {
+        let mut admitted = |indirect_probes: &mut IndirectProbes, target, attempts: usize, sent| {
             let admit = |nonce: &u64| {
-                let indirect_probe = Errand { requester, nonce: *nonce, target, sent };
+                let indirect_probe = IndirectProbe { requester, nonce: *nonce, target, sent };
                 indirect_probes.make_space(sent).then(|| indirect_probes.insert(*nonce, indirect_probe)).is_some()
             };
             nonces.by_ref().take(attempts).filter(admit).count()

@@ -13,11 +13,11 @@ use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::document::{ChunkHash, ChunkMessage, DocumentHead, FAN_OUT, Shards};
 use overlay_wire::gossip::{Message, RecordKey, RecordKind};
 
-use self::tree::{ChunkMap, Progress};
+use self::tree::{ChunkMap, FetchProgress};
 use super::limiter::{Bucket, Rate};
 use super::peer::ANSWER_RATE;
-use super::store::Store;
-use super::transport::Transport;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
 use super::view::MemberState;
 
 /// The most chunks of all members' documents together, apart from policies: 256 MiB of memory at worst.
@@ -30,19 +30,19 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 const SOURCE_SAMPLE_SIZE: usize = 4;
 
 /// The documents of all members, this host included, by the key of their DOCUMENT record.
-pub(super) struct Documents {
-    held: BTreeMap<RecordKey, Document>,
+pub(super) struct DocumentStore {
+    held: BTreeMap<RecordKey, StoredDocument>,
     /// The downloads of incomplete documents.
-    fetches: BTreeMap<RecordKey, Fetch>,
+    fetches: BTreeMap<RecordKey, DocumentFetch>,
     served: Bucket,
 }
 
-struct Document {
+struct StoredDocument {
     head: DocumentHead,
     chunks: ChunkMap,
 }
 
-struct Fetch {
+struct DocumentFetch {
     /// When this host last had the whole document.
     since: Instant,
     /// Whether it fits into [`MAX_CHUNKS`]. Otherwise nothing is asked for.
@@ -73,7 +73,7 @@ pub(super) fn document_key(owner: HostId, kind: RecordKind) -> RecordKey {
 }
 
 /// Whether a member reads documents; `None` until its HOST record has arrived.
-pub(super) fn reads_documents(store: &Store, host: HostId) -> Option<bool> {
+pub(super) fn reads_documents(store: &RecordStore, host: HostId) -> Option<bool> {
     store.host_body(host).map(|body| body.features & FEATURE_DOCUMENTS != 0)
 }
 
@@ -82,7 +82,7 @@ pub(super) fn head_of(first: usize, bodies: &[Vec<u8>]) -> Vec<u8> {
     if bodies.is_empty() { Vec::new() } else { tree::build(first, bodies).0.encode() }
 }
 
-impl Documents {
+impl DocumentStore {
     pub(super) fn new(now: Instant) -> Self {
         Self { held: BTreeMap::new(), fetches: BTreeMap::new(), served: Bucket::full(SERVE_RATE, now) }
     }
@@ -91,8 +91,8 @@ impl Documents {
     /// whether the store's shards have changed.
     pub(super) fn handle_record(
         &mut self,
-        transport: &mut Transport,
-        store: &mut Store,
+        transport: &mut GossipTransport,
+        store: &mut RecordStore,
         key: RecordKey,
         known: &[Vec<u8>],
         now: Instant,
@@ -105,9 +105,10 @@ impl Documents {
         };
         let mut chunks = before.map(|document| document.chunks).unwrap_or_default();
         chunks.extend(tree::build(0, known).1);
-        self.held.insert(key, Document { head, chunks });
+        self.held.insert(key, StoredDocument { head, chunks });
         let has_space = key.owner == transport.host() || self.has_space_for(key);
-        let fetch = Fetch { since, has_space, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
+        let fetch =
+            DocumentFetch { since, has_space, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
         self.fetches.insert(key, fetch);
         self.advance(transport, store, key, now)
     }
@@ -115,8 +116,8 @@ impl Documents {
     /// Handles a member's message. Returns the key of a document that is complete now.
     pub(super) fn handle_message(
         &mut self,
-        transport: &mut Transport,
-        store: &mut Store,
+        transport: &mut GossipTransport,
+        store: &mut RecordStore,
         host: HostId,
         message: ChunkMessage,
         now: Instant,
@@ -140,8 +141,8 @@ impl Documents {
     /// Asks another member for the chunks that have not arrived. Returns the documents that are complete now.
     pub(super) fn handle_timeout(
         &mut self,
-        transport: &mut Transport,
-        store: &mut Store,
+        transport: &mut GossipTransport,
+        store: &mut RecordStore,
         now: Instant,
     ) -> Vec<RecordKey> {
         let mut due: Vec<RecordKey> =
@@ -185,9 +186,15 @@ impl Documents {
     }
 
     /// Stores the document if it is complete, and asks for more chunks otherwise. Returns whether the store's shards have changed.
-    fn advance(&mut self, transport: &mut Transport, store: &mut Store, key: RecordKey, now: Instant) -> bool {
+    fn advance(
+        &mut self,
+        transport: &mut GossipTransport,
+        store: &mut RecordStore,
+        key: RecordKey,
+        now: Instant,
+    ) -> bool {
         let (Some(document), Some(fetch)) = (self.held.get_mut(&key), self.fetches.get_mut(&key)) else { return false };
-        let Progress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.chunks);
+        let FetchProgress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.chunks);
         // Chunks of the previous version may be needed again, which only the index can tell.
         if has_index || document.chunks.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
             document.chunks.retain(|hash, _| needed.contains(hash));
@@ -214,7 +221,14 @@ impl Documents {
 
     /// Sends the requested chunks as far as the budgets allow. A member must have answered a probe at its address, because a forged
     /// source address could otherwise direct them at a third party.
-    fn answer(&mut self, transport: &mut Transport, host: HostId, key: RecordKey, hashes: &[ChunkHash], now: Instant) {
+    fn answer(
+        &mut self,
+        transport: &mut GossipTransport,
+        host: HostId,
+        key: RecordKey,
+        hashes: &[ChunkHash],
+        now: Instant,
+    ) {
         let Some(document) = self.held.get(&key) else { return };
         for chunk in hashes.iter().filter_map(|hash| document.chunks.get(hash)) {
             let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
@@ -229,7 +243,7 @@ impl Documents {
 }
 
 /// A member other than the owner that may have its chunks.
-fn other_source(transport: &mut Transport, store: &Store, owner: HostId) -> Option<HostId> {
+fn other_source(transport: &mut GossipTransport, store: &RecordStore, owner: HostId) -> Option<HostId> {
     transport
         .random_reachable(SOURCE_SAMPLE_SIZE, owner)
         .into_iter()

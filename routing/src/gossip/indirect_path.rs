@@ -10,10 +10,10 @@ use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
 use rand_core::RngCore as _;
 
-use super::indirect_state::{Aim, CandidateProbe, IndirectPath, Path};
+use super::indirect_state::{CandidateProbe, DatagramPath, IndirectPath, ProbeGoal};
 use super::peer::Peer;
 use super::punch;
-use super::transport::Transport;
+use super::transport::GossipTransport;
 use super::view::{GossipEvent, MemberState};
 
 /// How long a direct first contact is tried before indirect paths are.
@@ -45,7 +45,7 @@ impl Peer {
 }
 
 /// Tries the indirect paths to a member whose path fails. `unreachable_count` is the number of members that are away.
-pub(super) fn try_indirect_paths(transport: &mut Transport, host: HostId, unreachable_count: u32, now: Instant) {
+pub(super) fn try_indirect_paths(transport: &mut GossipTransport, host: HostId, unreachable_count: u32, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     peer.indirect.next_search = None;
     if !peer.is_failing() {
@@ -58,20 +58,20 @@ pub(super) fn try_indirect_paths(transport: &mut Transport, host: HostId, unreac
         relays = vec![relays[transport.rng.next_u32() as usize % relays.len()]];
     }
     for indirect_path in stream.into_iter().chain(relays.into_iter().map(IndirectPath::Relay)) {
-        try_path(transport, host, Path::IndirectPath(indirect_path), Aim::Failover, now);
+        try_path(transport, host, DatagramPath::IndirectPath(indirect_path), ProbeGoal::Failover, now);
     }
 }
 
 /// Tries the relays other than the one in use.
-pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, goal: Aim, now: Instant) {
+pub(super) fn try_other_relays(transport: &mut GossipTransport, host: HostId, goal: ProbeGoal, now: Instant) {
     let current = transport.peers.get(&host).and_then(|peer| peer.indirect.current());
     for relay in relays_to(transport, host).into_iter().map(IndirectPath::Relay).filter(|it| Some(*it) != current) {
-        try_path(transport, host, Path::IndirectPath(relay), goal, now);
+        try_path(transport, host, DatagramPath::IndirectPath(relay), goal, now);
     }
 }
 
 /// Compares the relays of a few members that are due.
-pub(super) fn compare_tick(transport: &mut Transport, now: Instant) {
+pub(super) fn compare_tick(transport: &mut GossipTransport, now: Instant) {
     let is_due = |peer: &&Peer| peer.indirect.next_compare.is_some_and(|at| at <= now);
     let due: Vec<HostId> = transport.peers.values().filter(is_due).map(|peer| peer.host).take(4).collect();
     let pause = COMPARE_EVERY * punch::pause_factor(transport);
@@ -80,14 +80,20 @@ pub(super) fn compare_tick(transport: &mut Transport, now: Instant) {
         peer.indirect.next_compare = Some(now + pause);
         // A stream that has stalled once may work again.
         if let Some(stream) = peer.indirect.stream {
-            try_path(transport, host, Path::IndirectPath(IndirectPath::Stream(stream)), Aim::Replace, now);
+            try_path(
+                transport,
+                host,
+                DatagramPath::IndirectPath(IndirectPath::Stream(stream)),
+                ProbeGoal::Replace,
+                now,
+            );
         }
-        try_other_relays(transport, host, Aim::Compare, now);
+        try_other_relays(transport, host, ProbeGoal::Compare, now);
     }
 }
 
 /// The relays that may lead to a member: those that it or this host has named, and a few others.
-fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
+fn relays_to(transport: &mut GossipTransport, host: HostId) -> Vec<HostId> {
     let Some(peer) = transport.peers.get(&host).filter(|peer| peer.features & FEATURE_USES_RELAYS != 0) else {
         return Vec::new();
     };
@@ -102,7 +108,13 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
     found
 }
 
-pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, goal: Aim, now: Instant) {
+pub(super) fn try_path(
+    transport: &mut GossipTransport,
+    host: HostId,
+    path: DatagramPath,
+    goal: ProbeGoal,
+    now: Instant,
+) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     peer.indirect.add_probe(CandidateProbe { nonce, path, sent: now, goal });
@@ -111,7 +123,7 @@ pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, goal
 
 /// Handles the answer to a probe of an indirect path. Returns whether that path is now in use.
 pub(super) fn handle_answer(
-    transport: &mut Transport,
+    transport: &mut GossipTransport,
     host: HostId,
     found: IndirectPath,
     probe: CandidateProbe,
@@ -128,8 +140,8 @@ pub(super) fn handle_answer(
         (None, ..) => peer.is_failing() && !peer.indirect.answered_directly.is_some_and(is_recent),
         (Some(current), ..) if current == found => false,
         // Only a stream lets the member relay for this host.
-        (Some(IndirectPath::Relay(_)), _, IndirectPath::Stream(_)) | (_, Aim::Replace, _) => true,
-        (_, Aim::Compare, IndirectPath::Relay(relay)) => {
+        (Some(IndirectPath::Relay(_)), _, IndirectPath::Stream(_)) | (_, ProbeGoal::Replace, _) => true,
+        (_, ProbeGoal::Compare, IndirectPath::Relay(relay)) => {
             let is_faster = peer.rtt.is_some_and(|old| round_trip + MIN_GAIN.max(old / 5) <= old);
             let was_faster = peer.indirect.faster.take_if(|faster| *faster == relay).is_some();
             if is_faster && !was_faster && peer.indirect.faster.is_none() {

@@ -23,12 +23,12 @@ pub enum IndirectPath {
 
 /// The path that a datagram takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Path {
+pub(super) enum DatagramPath {
     Direct(SocketAddr),
     IndirectPath(IndirectPath),
 }
 
-impl Path {
+impl DatagramPath {
     /// The path of a datagram that came from this address without a relay.
     pub(super) fn of(address: SocketAddr) -> Self {
         StreamId::at(address).map_or(Self::Direct(address), |stream| Self::IndirectPath(IndirectPath::Stream(stream)))
@@ -44,7 +44,7 @@ impl Path {
 
 /// The reason for a probe, which decides what its answer does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Aim {
+pub(super) enum ProbeGoal {
     /// The path in use does not answer, so the first other one that does is taken.
     Failover,
     /// The relay in use loses packets although gossip passes, or the stream is new.
@@ -58,14 +58,14 @@ pub(super) enum Aim {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CandidateProbe {
     pub(super) nonce: u64,
-    pub(super) path: Path,
+    pub(super) path: DatagramPath,
     pub(super) sent: Instant,
-    pub(super) goal: Aim,
+    pub(super) goal: ProbeGoal,
 }
 
 /// The search for a direct path while an indirect path is in use.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Search {
+pub(super) struct DirectPathSearch {
     /// The address that was in use before.
     pub(super) left: Option<SocketAddr>,
     /// No direct path is tried before this, because the last one soon failed.
@@ -86,7 +86,7 @@ pub(super) struct Search {
 pub(super) struct IndirectPathState {
     /// The indirect path in use, and since when there has been one.
     pub(super) in_use: Option<(IndirectPath, Instant)>,
-    pub(super) search: Search,
+    pub(super) search: DirectPathSearch,
     probes: Vec<CandidateProbe>,
     /// A member that has just reached it, or relayed for it.
     pub(super) helper: Option<HostId>,
@@ -131,12 +131,12 @@ impl IndirectPathState {
     }
 
     /// Whether a probe of this path began less than `gap` ago.
-    pub(super) fn is_trying(&self, path: Path, gap: Duration, now: Instant) -> bool {
+    pub(super) fn is_trying(&self, path: DatagramPath, gap: Duration, now: Instant) -> bool {
         self.probes.iter().any(|probe| probe.path == path && now.saturating_duration_since(probe.sent) < gap)
     }
 
     /// Removes the probe that an answer on this path belongs to.
-    pub(super) fn take_probe(&mut self, nonce: u64, path: Path, now: Instant) -> Option<CandidateProbe> {
+    pub(super) fn take_probe(&mut self, nonce: u64, path: DatagramPath, now: Instant) -> Option<CandidateProbe> {
         let at = self.probes.iter().position(|probe| probe.nonce == nonce && probe.path == path)?;
         Some(self.probes.remove(at)).filter(|probe| now.saturating_duration_since(probe.sent) < PROBE_TIMEOUT)
     }

@@ -9,12 +9,12 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::membership::{IssuerBody, Regrant, Rights, SignedCertificate};
 
-use super::limiter::Shares;
+use super::limiter::MemberBudgets;
 use super::outbox::Outbox;
-use super::peers::Peers;
-use super::sources::Sources;
-use super::store::Store;
-use super::trust::Trust;
+use super::peers::GossipPeers;
+use super::sources::TableSources;
+use super::store::RecordStore;
+use super::trust::TrustState;
 use super::view::{CertificateStatus, GossipEvent};
 use crate::membership::ClusterState;
 
@@ -42,9 +42,9 @@ pub(super) struct IssuerRole {
     is_issuer: bool,
     catch_up: CatchUp,
     /// How often each member may ask for a renewal: every request costs a write to disk.
-    renewals: Shares,
+    renewals: MemberBudgets,
     /// How often each member may ask for a change of grants.
-    regrants: Shares,
+    regrants: MemberBudgets,
 }
 
 impl IssuerRole {
@@ -53,8 +53,8 @@ impl IssuerRole {
             is_issuer: false,
             catch_up: CatchUp::Done,
             // Enough for a few manual renewals, and for a member that keeps retrying at its longest interval.
-            renewals: Shares::new(10, REQUEST_PAUSE.1),
-            regrants: Shares::new(32, Duration::from_secs(1)),
+            renewals: MemberBudgets::new(10, REQUEST_PAUSE.1),
+            regrants: MemberBudgets::new(32, Duration::from_secs(1)),
         }
     }
 
@@ -76,7 +76,7 @@ impl IssuerRole {
     }
 
     /// Notes that a member has the same records as this host.
-    pub(super) fn digest_matched(&mut self, peers: &Peers) {
+    pub(super) fn digest_matched(&mut self, peers: &GossipPeers) {
         // One member is not enough if there are others: it may know as little as we do, or just echo our digest.
         if peers.len() == 1 {
             self.catch_up = CatchUp::Done;
@@ -84,7 +84,7 @@ impl IssuerRole {
     }
 
     /// Ends the wait once the members have had enough time.
-    pub(super) fn catch_up_tick(&mut self, peers: &Peers, now: Instant) {
+    pub(super) fn catch_up_tick(&mut self, peers: &GossipPeers, now: Instant) {
         let exchange_time = EXCHANGE_TIME.0 + EXCHANGE_TIME.1 * peers.len() as u32;
         self.catch_up = match self.catch_up {
             CatchUp::Waiting(_) if peers.values().any(|peer| peer.state.is_reachable()) => CatchUp::Exchanging(now),
@@ -96,7 +96,7 @@ impl IssuerRole {
 
     /// Whether most certificates contradict this host's clock, and neither the members' clocks nor a fresh issuer certificate
     /// confirm it. An operator who knows the time then renews an issuer manually, and the other hosts follow.
-    pub(super) fn is_clock_doubted(&self, trust: &Trust, peers: &Peers, now: Instant) -> bool {
+    pub(super) fn is_clock_doubted(&self, trust: &TrustState, peers: &GossipPeers, now: Instant) -> bool {
         let Some(unix) = trust.unix_now(now).filter(|_| trust.is_clock_suspect()) else { return false };
         if trust.clock.is_confirmed(now) {
             return false;
@@ -115,13 +115,13 @@ impl IssuerRole {
     /// A member asks this issuer for a certificate.
     pub(super) fn handle_certificate_request(
         &mut self,
-        sources: Sources<'_>,
+        sources: TableSources<'_>,
         outbox: &mut Outbox,
         host: HostId,
         nonce: u64,
         now: Instant,
     ) {
-        let Sources { peers, trust, .. } = sources;
+        let TableSources { peers, trust, .. } = sources;
         if !self.is_issuer || self.is_clock_doubted(trust, peers, now) {
             return;
         }
@@ -137,7 +137,7 @@ impl IssuerRole {
     /// Hands a member's request to the issuer, if that member may write the policy.
     pub(super) fn handle_regrant(
         &mut self,
-        peers: &Peers,
+        peers: &GossipPeers,
         outbox: &mut Outbox,
         host: HostId,
         request: Regrant,
@@ -156,8 +156,8 @@ impl IssuerRole {
 }
 
 /// Collects the cluster state for an issuer on this host.
-pub(super) fn heard(sources: Sources<'_>) -> ClusterState {
-    let Sources { host, peers, store, trust, .. } = sources;
+pub(super) fn heard(sources: TableSources<'_>) -> ClusterState {
+    let TableSources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
     let own = trust.certificate().map(|held| (host, held));
     ClusterState {
@@ -171,12 +171,12 @@ pub(super) fn heard(sources: Sources<'_>) -> ClusterState {
 }
 
 /// The ledger reports of members that have the `issuer` right. Reports from other members are ignored.
-pub(super) fn other_issuers(peers: &Peers, store: &Store) -> impl Iterator<Item = (HostId, IssuerBody)> {
+pub(super) fn other_issuers(peers: &GossipPeers, store: &RecordStore) -> impl Iterator<Item = (HostId, IssuerBody)> {
     let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER));
     issuers.filter_map(|peer| Some((peer.host, issuer_record(store, peer.host)?.1)))
 }
 
-fn issuer_record(store: &Store, owner: HostId) -> Option<(u64, IssuerBody)> {
+fn issuer_record(store: &RecordStore, owner: HostId) -> Option<(u64, IssuerBody)> {
     let record = store.get(&RecordKey { owner, kind: RecordKind::ISSUER, shard: 0 })?;
     Some((record.version, IssuerBody::decode(&record.body).ok()?))
 }

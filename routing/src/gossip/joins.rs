@@ -16,8 +16,8 @@ use rand_core::RngCore as _;
 
 use super::join_origin::{JoinOrigin, JoinPath};
 use super::limiter::{Bucket, Rate};
-use super::membership::Introduction;
-use super::transport::Transport;
+use super::membership::MemberIntroduction;
+use super::transport::GossipTransport;
 
 /// The most requests that await an answer, and the most halves that await their other.
 const MAX_WAITING: usize = 256;
@@ -27,7 +27,7 @@ const PASS_RATE: Rate = Rate { per_second: 16, burst: 32 };
 const WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(super) struct JoinDesk {
+pub(super) struct JoinForwarder {
     /// The members that publish tokens.
     pub(super) issuers: Vec<HostId>,
     /// The requests that were passed on, by issuer and ticket.
@@ -43,9 +43,9 @@ pub(super) enum JoinBudget {
     Unmarked,
 }
 
-impl JoinDesk {
+impl JoinForwarder {
     /// The reachable issuer that has published a token.
-    pub(super) fn issuer_of(&self, transport: &Transport, token: &[u8; 8]) -> Option<HostId> {
+    pub(super) fn issuer_of(&self, transport: &GossipTransport, token: &[u8; 8]) -> Option<HostId> {
         let mut issuers = self.issuers.iter().filter_map(|host| transport.peers.get(host));
         let found = issuers
             .find(|it| it.authority.has(Rights::ISSUER) && it.state.is_reachable() && it.reach.tokens.contains(token));
@@ -54,7 +54,7 @@ impl JoinDesk {
 
     pub(super) fn pass(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         issuer: HostId,
         origin: JoinOrigin,
         datagram: &[u8],
@@ -86,11 +86,11 @@ impl JoinDesk {
     /// Sends an issuer's answer to the joiner, once both halves are there. Returns the joiner if it was admitted.
     pub(super) fn handle_answer(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         issuer: HostId,
         half: Half,
         now: Instant,
-    ) -> Option<Introduction> {
+    ) -> Option<MemberIntroduction> {
         let key = (issuer, half.ticket);
         let (origin, _) = *self.passed.get(&key)?;
         let payload = self.complete(issuer, half, now)?;
@@ -116,16 +116,16 @@ impl JoinDesk {
 
 /// Sends an answer back along its request's path. Returns the joiner if it was admitted and gets the answer from this host.
 pub(super) fn answer(
-    transport: &mut Transport,
+    transport: &mut GossipTransport,
     origin: JoinOrigin,
     datagram: Vec<u8>,
     admitted: Option<SignedCertificate>,
-) -> Option<Introduction> {
+) -> Option<MemberIntroduction> {
     match origin.path {
         JoinPath::Direct(source) => {
             transport.outbox.transmit(source, origin.address, datagram);
             let endpoints = StreamId::at(origin.address).is_none().then_some(origin.address).into_iter().collect();
-            admitted.map(|certificate| Introduction { certificate, endpoints })
+            admitted.map(|certificate| MemberIntroduction { certificate, endpoints })
         }
         JoinPath::Forwarded(member, ticket) => {
             let certificate = admitted.map(|it| it.to_bytes()).unwrap_or_default();

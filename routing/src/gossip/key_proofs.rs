@@ -22,12 +22,12 @@ pub(super) struct WireguardKeys {
 struct MemberKey {
     key: [u8; 32],
     is_proven: bool,
-    proofs: Proofs,
+    proofs: KeyProofs,
 }
 
 /// The proofs between this host and a member. They cost a key agreement, so they are made at the first use.
 #[derive(Clone, Copy)]
-enum Proofs {
+enum KeyProofs {
     NotMade,
     /// The member's key is a small-order point.
     Impossible,
@@ -40,7 +40,7 @@ enum Proofs {
 impl WireguardKeys {
     pub(super) fn set_own_secret(&mut self, secret: StaticSecret) {
         self.own_secret = Some(secret);
-        self.members.values_mut().for_each(|member| member.proofs = Proofs::NotMade);
+        self.members.values_mut().for_each(|member| member.proofs = KeyProofs::NotMade);
     }
 
     /// Notes the key that a member publishes, and returns whether it has changed. A new key is unproven.
@@ -49,7 +49,7 @@ impl WireguardKeys {
             return false;
         }
         match key {
-            Some(key) => self.members.insert(host, MemberKey { key, is_proven: false, proofs: Proofs::NotMade }),
+            Some(key) => self.members.insert(host, MemberKey { key, is_proven: false, proofs: KeyProofs::NotMade }),
             None => self.members.remove(&host),
         };
         true
@@ -70,30 +70,30 @@ impl WireguardKeys {
     /// This host's proof for a member.
     pub(super) fn proof_for(&mut self, local: &LocalHost, host: HostId) -> Option<KeyProof> {
         match self.proofs(local, host)? {
-            Proofs::Made { ours, .. } => Some(ours),
-            Proofs::NotMade | Proofs::Impossible => None,
+            KeyProofs::Made { ours, .. } => Some(ours),
+            KeyProofs::NotMade | KeyProofs::Impossible => None,
         }
     }
 
     /// Checks a member's proof, and returns whether its key is newly proven.
     pub(super) fn handle_proof(&mut self, local: &LocalHost, host: HostId, proof: &KeyProof) -> bool {
-        let Some(Proofs::Made { theirs, .. }) = self.proofs(local, host) else { return false };
+        let Some(KeyProofs::Made { theirs, .. }) = self.proofs(local, host) else { return false };
         // Numbers are compared at once, so the time does not show where they differ.
         let is_right = u128::from_ne_bytes(theirs) == u128::from_ne_bytes(*proof);
         let Some(member) = self.members.get_mut(&host).filter(|_| is_right) else { return false };
         !std::mem::replace(&mut member.is_proven, true)
     }
 
-    fn proofs(&mut self, local: &LocalHost, host: HostId) -> Option<Proofs> {
+    fn proofs(&mut self, local: &LocalHost, host: HostId) -> Option<KeyProofs> {
         let secret = self.own_secret.as_ref()?;
         let member = self.members.get_mut(&host)?;
-        if matches!(member.proofs, Proofs::NotMade) {
+        if matches!(member.proofs, KeyProofs::NotMade) {
             member.proofs = match diffie_hellman(secret, &PublicKey::from(member.key)) {
-                Some(shared) => Proofs::Made {
+                Some(shared) => KeyProofs::Made {
                     ours: key_proof(&shared, &local.cluster, local.host, host),
                     theirs: key_proof(&shared, &local.cluster, host, local.host),
                 },
-                None => Proofs::Impossible,
+                None => KeyProofs::Impossible,
             };
         }
         Some(member.proofs)

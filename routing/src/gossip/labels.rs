@@ -20,15 +20,15 @@ use super::documents::document_key;
 use super::networks::host_addresses;
 use super::outbox::Outbox;
 use super::peer::Peer;
-use super::remainders::{MoreLabels, Remainders, are_shortened, shorten_labels, whole_labels};
-use super::sources::Sources;
-use super::store::Store;
-use super::transport::{Transport, record_messages};
-use super::trust::Trust;
-use super::view::{Authority, GossipEvent, MemberState};
-use crate::address_labels::{HostLabels, Identities};
-use crate::ownership::Owner;
-use crate::rib::{Claim, ClaimSource, Rib};
+use super::remainders::{MoreLabels, RemainderParts, are_shortened, shorten_labels, whole_labels};
+use super::sources::TableSources;
+use super::store::RecordStore;
+use super::transport::{GossipTransport, record_messages};
+use super::trust::TrustState;
+use super::view::{GossipEvent, MemberAuthority, MemberState};
+use crate::address_labels::{AddressLabels, HostLabels};
+use crate::ownership::PrefixOwner;
+use crate::rib::{ClaimSource, Rib, RouteClaim};
 
 /// How many members a new record is sent to immediately.
 const DIRECT_MEMBERS: usize = 16;
@@ -42,23 +42,23 @@ pub(super) const MAX_RECEIVED: usize = 2048;
 
 /// The inputs to a host's labels apart from the routes: its records by shard, version and signature, and its
 /// certificate.
-type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
+type LabelInputs = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
 
 /// The labels of this host's containers. Unchanged ones are compared by pointer.
-type Given = BTreeMap<IpAddr, Arc<Labels>>;
+type ContainerLabels = BTreeMap<IpAddr, Arc<Labels>>;
 
 /// The labels of all addresses in the overlay, with a cache per member.
 #[derive(Debug, Default)]
 pub(super) struct LabelTable {
-    all: Arc<Identities>,
-    members: BTreeMap<HostId, (Stamp, Arc<HostLabels>)>,
+    all: Arc<AddressLabels>,
+    members: BTreeMap<HostId, (LabelInputs, Arc<HostLabels>)>,
     own: Arc<HostLabels>,
     /// The labels of this host's containers, as the driver gave them.
-    given: Given,
+    given: ContainerLabels,
     /// The same, shortened to fit records and messages.
     published: Published,
     /// The labels that the shortened ones lack.
-    remainders: BTreeMap<IpAddr, Remainders>,
+    remainders: BTreeMap<IpAddr, RemainderParts>,
     /// The keys that shortened labels keep first.
     preferred: BTreeSet<String>,
     /// The labels that members have sent by subscription.
@@ -70,7 +70,7 @@ pub(super) struct LabelTable {
 }
 
 impl LabelTable {
-    pub(super) fn get(&self) -> &Arc<Identities> {
+    pub(super) fn get(&self) -> &Arc<AddressLabels> {
         &self.all
     }
 
@@ -81,7 +81,7 @@ impl LabelTable {
 
     /// Replaces the labels of this host's containers, with effect from the next rebuild. Returns the addresses that have changed, and
     /// the labels that [`Self::own`] lacks.
-    pub(super) fn set_own(&mut self, given: Given) -> (Vec<IpAddr>, Remainders) {
+    pub(super) fn set_own(&mut self, given: ContainerLabels) -> (Vec<IpAddr>, RemainderParts) {
         let before = std::mem::replace(&mut self.given, given);
         let (mut before, mut gone, mut changed) = (before.iter().peekable(), Vec::new(), Vec::new());
         for (address, labels) in &self.given {
@@ -89,7 +89,7 @@ impl LabelTable {
             if before.next_if(|it| it.0 == address).is_some_and(|it| it.1 == labels) {
                 continue;
             }
-            let mut remainder = Remainders::new();
+            let mut remainder = RemainderParts::new();
             let short = shorten_labels(labels, &self.preferred, &mut remainder);
             self.remainders.insert(*address, remainder);
             if self.published.get(address) != Some(&short) {
@@ -102,17 +102,17 @@ impl LabelTable {
             self.published.remove(address);
             self.remainders.remove(address);
         }
-        ([gone, changed].concat(), self.remainders.values().flat_map(Remainders::clone).collect())
+        ([gone, changed].concat(), self.remainders.values().flat_map(RemainderParts::clone).collect())
     }
 
     /// Sets the keys that shortened labels keep first. Returns this host's labels for [`Self::set_own`] if they must be shortened again.
-    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<Given> {
+    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<ContainerLabels> {
         let is_new = std::mem::replace(&mut self.preferred, keys) != self.preferred;
         (is_new && self.published.values().any(are_shortened)).then(|| std::mem::take(&mut self.given))
     }
 
     /// Applies the labels of this host's containers without a rebuild, which takes a pass over all members.
-    pub(super) fn refresh_own(&mut self, own_host: &OwnHost, trust: &Trust, outbox: &mut Outbox) {
+    pub(super) fn refresh_own(&mut self, own_host: &OwnHost, trust: &TrustState, outbox: &mut Outbox) {
         let own = self.own_labels(own_host, trust);
         if *self.own != own {
             self.own = Arc::new(own);
@@ -139,7 +139,7 @@ impl LabelTable {
         &mut self,
         peer: &Peer,
         entries: BTreeMap<IpAddr, Option<Labels>>,
-        store: &Store,
+        store: &RecordStore,
         rib: &Rib,
         outbox: &mut Outbox,
     ) {
@@ -147,7 +147,7 @@ impl LabelTable {
         for (address, labels) in entries {
             count -= usize::from(self.received.remove(&(peer.host, address)).is_some());
             let Some(labels) = labels else { continue };
-            if count < MAX_RECEIVED && rib.owner(address) == Some(Owner::Member(peer.host)) {
+            if count < MAX_RECEIVED && rib.owner(address) == Some(PrefixOwner::Member(peer.host)) {
                 self.received.insert((peer.host, address), Arc::new(labels));
                 count += 1;
             } else {
@@ -164,12 +164,12 @@ impl LabelTable {
     }
 
     /// Merges the labels that members published for addresses that they own.
-    pub(super) fn rebuild(&mut self, sources: Sources<'_>, rib: &Rib, routes_moved: bool, outbox: &mut Outbox) {
-        let Sources { own_host, peers, store, trust, .. } = sources;
+    pub(super) fn rebuild(&mut self, sources: TableSources<'_>, rib: &Rib, routes_moved: bool, outbox: &mut Outbox) {
+        let TableSources { own_host, peers, store, trust, .. } = sources;
         let mut changed = routes_moved | std::mem::take(&mut self.is_awaiting_changed);
         if routes_moved {
-            let of_member = |claim: &&Claim| {
-                matches!(claim.owner, Owner::Member(_)) && matches!(claim.source, ClaimSource::HostRecord { .. })
+            let of_member = |claim: &&RouteClaim| {
+                matches!(claim.owner, PrefixOwner::Member(_)) && matches!(claim.source, ClaimSource::HostRecord { .. })
             };
             self.uncertain = rib.best().filter(of_member).map(|claim| claim.prefix).collect();
         }
@@ -202,7 +202,7 @@ impl LabelTable {
             let members = self.members.iter().map(|(host, (_, of_host))| (Some(*host), Arc::clone(of_host)));
             let hosts = members.chain([(None, Arc::clone(&self.own))]).collect();
             let awaited = self.awaited.iter().map(|address| Prefix::host(*address));
-            let labels = Identities::new(hosts, self.uncertain.iter().copied().chain(awaited).collect());
+            let labels = AddressLabels::new(hosts, self.uncertain.iter().copied().chain(awaited).collect());
             if *self.all != labels {
                 self.all = Arc::new(labels);
                 outbox.emit(GossipEvent::LabelsChanged);
@@ -215,7 +215,7 @@ impl LabelTable {
         }
     }
 
-    fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostLabels {
+    fn own_labels(&self, own_host: &OwnHost, trust: &TrustState) -> HostLabels {
         let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
             .given
             .iter()
@@ -230,7 +230,7 @@ impl LabelTable {
 }
 
 /// Sends our records to a bounded number of reachable members; in a small cluster, to all of them.
-pub(super) fn send_at_once(transport: &mut Transport, records: &[Record]) {
+pub(super) fn send_at_once(transport: &mut GossipTransport, records: &[Record]) {
     let up = transport.peers.values().filter(|peer| peer.state == MemberState::Up);
     let members: Vec<HostId> = up.take(DIRECT_MEMBERS).map(|peer| peer.host).collect();
     for member in members {
@@ -238,7 +238,7 @@ pub(super) fn send_at_once(transport: &mut Transport, records: &[Record]) {
     }
 }
 
-fn send_records(transport: &mut Transport, member: HostId, records: Vec<Record>) {
+fn send_records(transport: &mut GossipTransport, member: HostId, records: Vec<Record>) {
     if let Some(peer) = transport.peers.get_mut(&member) {
         let of_labels = records.iter().filter(|record| record.key.kind == RecordKind::IDENTITIES);
         peer.labels.sent.extend(of_labels.map(|record| (record.key.shard, record.version)));
@@ -247,7 +247,7 @@ fn send_records(transport: &mut Transport, member: HostId, records: Vec<Record>)
 }
 
 /// Sends a member the record with the labels of an address, unless it was sent before.
-pub(super) fn send_for_address(transport: &mut Transport, store: &Store, member: HostId, address: IpAddr) {
+pub(super) fn send_for_address(transport: &mut GossipTransport, store: &RecordStore, member: HostId, address: IpAddr) {
     let records = SHARDS
         .map_while(|shard| store.get(&RecordKey { shard, owner: transport.host(), kind: RecordKind::IDENTITIES }));
     let mut holding =
@@ -260,7 +260,7 @@ pub(super) fn send_for_address(transport: &mut Transport, store: &Store, member:
 }
 
 /// Asks a member for the labels of its containers, at most once a second.
-pub(super) fn request(transport: &mut Transport, member: HostId, now: Instant) {
+pub(super) fn request(transport: &mut GossipTransport, member: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&member) else { return };
     if peer.labels.asked.is_some_and(|asked| now.saturating_duration_since(asked) < ASK_GAP) {
         return;
@@ -271,15 +271,15 @@ pub(super) fn request(transport: &mut Transport, member: HostId, now: Instant) {
     transport.send(member, &Message::Want(documents.into_iter().chain(SHARDS.map(key)).collect()));
 }
 
-fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
+fn stamp_of(store: &RecordStore, peer: &Peer) -> LabelInputs {
     let stamp = |record: &Record| {
         let mut signature = [0; 8];
         signature.copy_from_slice(&record.signature[..8]);
         (record.key.shard, record.version, signature)
     };
     let serial = match &peer.authority {
-        Authority::Static => None,
-        Authority::Certificate(certificate) => Some(certificate.certificate.serial),
+        MemberAuthority::Static => None,
+        MemberAuthority::Certificate(certificate) => Some(certificate.certificate.serial),
     };
     let records = [RecordKind::IDENTITIES, RecordKind::MORE_LABELS].map(|kind| store.of_kind(peer.host, kind));
     (records.into_iter().flatten().map(stamp).collect(), serial)
@@ -287,12 +287,12 @@ fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
 
 /// The labels of a member's addresses, and the addresses that it does not own or may not label.
 fn labels_of<'a>(
-    store: &Store,
+    store: &RecordStore,
     peer: &Peer,
     rib: &Rib,
     received: impl Iterator<Item = (IpAddr, &'a Arc<Labels>)>,
 ) -> (HostLabels, Vec<IpAddr>) {
-    let owner = Some(Owner::Member(peer.host));
+    let owner = Some(PrefixOwner::Member(peer.host));
 
     let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
     let hosts: BTreeSet<IpAddr> = host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner).collect();
@@ -323,8 +323,8 @@ fn labels_of<'a>(
         Some((address, Arc::new(whole_labels(Labels::clone(&labels), &remainders)?)))
     };
     let of_host = match &peer.authority {
-        Authority::Static => Arc::default(),
-        Authority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),
+        MemberAuthority::Static => Arc::default(),
+        MemberAuthority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),
     };
     found.extend(hosts.iter().map(|address| (*address, (0, Arc::clone(&of_host)))));
     // The clients of public addresses appear as `.3`, whose labels nobody publishes.

@@ -9,7 +9,7 @@ pub(super) use overlay_wire::bucket::{Rate, TokenBucket as Bucket};
 use overlay_wire::prefix::{mask, to_bits};
 
 use super::MAX_MEMBERS;
-use crate::mark::Mark;
+use crate::mark::ContactMark;
 
 /// The most sources remembered at once.
 const MAX_SOURCES: usize = 1024;
@@ -24,23 +24,23 @@ const MARKS_PER_GENERATION: usize = 8192;
 /// So have marked datagrams, which junk cannot imitate, and the greetings on streams, which name a member.
 #[derive(Debug)]
 pub(super) struct ContactLimiter {
-    strangers: Sources,
-    members: Sources,
-    marked: Sources,
-    hellos: Sources,
+    strangers: SourceBudgets,
+    members: SourceBudgets,
+    marked: SourceBudgets,
+    hellos: SourceBudgets,
     mark_uses: MarkUses,
 }
 
 /// The uses of recent marks. Without them, copies of one captured datagram could use up the budget of all marked ones.
 #[derive(Debug, Default)]
 struct MarkUses {
-    newer: BTreeMap<Mark, u8>,
-    older: BTreeMap<Mark, u8>,
+    newer: BTreeMap<ContactMark, u8>,
+    older: BTreeMap<ContactMark, u8>,
 }
 
 /// The budgets for one kind of source: one per source, and a shared one.
 #[derive(Debug)]
-struct Sources {
+struct SourceBudgets {
     common: Bucket,
     each: BTreeMap<u128, Bucket>,
     /// The earliest time at which full buckets are removed again.
@@ -68,16 +68,16 @@ pub(super) enum SourceKind {
 impl ContactLimiter {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            strangers: Sources::new(now),
-            members: Sources::new(now),
-            marked: Sources::new(now),
-            hellos: Sources::new(now),
+            strangers: SourceBudgets::new(now),
+            members: SourceBudgets::new(now),
+            marked: SourceBudgets::new(now),
+            hellos: SourceBudgets::new(now),
             mark_uses: MarkUses::default(),
         }
     }
 
     /// Whether the budget for marked datagrams pays for this one.
-    pub(super) fn allow_marked(&mut self, ip: IpAddr, mark: Mark, now: Instant) -> bool {
+    pub(super) fn allow_marked(&mut self, ip: IpAddr, mark: ContactMark, now: Instant) -> bool {
         let uses = self.mark_uses.get(mark);
         let is_allowed = uses < USES_PER_MARK && self.marked.take_both(source_key(ip, 64), now);
         if is_allowed {
@@ -107,11 +107,11 @@ fn source_key(ip: IpAddr, ipv6_bits: u8) -> u128 {
 }
 
 impl MarkUses {
-    fn get(&self, mark: Mark) -> u8 {
+    fn get(&self, mark: ContactMark) -> u8 {
         self.newer.get(&mark).or_else(|| self.older.get(&mark)).copied().unwrap_or(0)
     }
 
-    fn set(&mut self, mark: Mark, uses: u8) {
+    fn set(&mut self, mark: ContactMark, uses: u8) {
         if self.newer.len() >= MARKS_PER_GENERATION {
             self.older = std::mem::take(&mut self.newer);
         }
@@ -119,7 +119,7 @@ impl MarkUses {
     }
 }
 
-impl Sources {
+impl SourceBudgets {
     fn new(now: Instant) -> Self {
         Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
     }
@@ -149,13 +149,13 @@ impl Sources {
 
 /// A separate budget for each member, so that one member cannot starve the others.
 #[derive(Debug)]
-pub struct Shares {
+pub struct MemberBudgets {
     rate: Rate,
     cost: u64,
     each: BTreeMap<HostId, Bucket>,
 }
 
-impl Shares {
+impl MemberBudgets {
     /// Allows each member `burst` actions at once, and then one per `every`.
     #[must_use]
     pub fn new(burst: u32, every: Duration) -> Self {
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn share_of_one_member_is_its_own() {
         let now = Instant::now();
-        let mut shares = Shares::new(3, Duration::from_secs(10));
+        let mut shares = MemberBudgets::new(3, Duration::from_secs(10));
         let host = |n: u32| HostId(u128::from(n).to_be_bytes());
         assert_eq!((0..10).filter(|_| shares.take(host(1), now)).count(), 3);
         assert!(shares.take(host(2), now), "another one has its own");

@@ -80,51 +80,51 @@ pub use crate::past_member::{LastContact, PastMember};
 pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
-pub use absences::{Absences, Overdue};
+pub use absences::{AbsenceTracker, OverdueMembers};
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
-pub use coordinator::Shortfalls;
+pub use coordinator::GossipShortfalls;
 pub use documents::MissingDocument;
 pub use indirect_state::IndirectPath;
 pub use join_origin::JoinOrigin;
-pub use limiter::Shares;
-pub use membership::{Introduction, Membership};
+pub use limiter::MemberBudgets;
+pub use membership::{MemberIntroduction, MembershipConfig};
 pub use paths::DataPath;
-pub use presence::{Presence, PresenceCheck, Witness};
+pub use presence::{PresenceCheck, PresenceReport, PresenceTarget};
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use relaying::{RelaySettings, StreamTarget};
-pub use replication::{Delivery, Mirror};
+pub use replication::{DeliveryOutcome, MirrorScope};
 pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use trust::ExpiredMembers;
 pub use view::{
-    Authority, AuthorityView, CertificateStatus, DownReason, GossipCounters, GossipEvent, MemberState, MemberView,
-    Sharing,
+    AuthorityView, CertificateStatus, DownReason, GossipCounters, GossipEvent, MemberAuthority, MemberState,
+    MemberView, SharingMode,
 };
 
 use box_keys::BoxKeys;
 use check::OutstandingQueries;
-use contact::Contacts;
+use contact::ContactHandler;
 use coordinator::FormerMemberCalls;
-use detect::Detector;
-use documents::Documents;
+use detect::FailureDetector;
+use documents::DocumentStore;
 use issuers::IssuerRole;
-use joins::JoinDesk;
+use joins::JoinForwarder;
 use local::LocalHost;
 use pods::PodExchange;
 use policy::CurrentPolicy;
-use publish::Publisher;
-use reflexive::Reflexive;
-use renewal::Renewal;
-use replication::Replication;
+use publish::RecordPublisher;
+use reflexive::ReflexiveAddresses;
+use renewal::CertificateRenewal;
+use replication::DefinitionReplicator;
 use services::ServiceCache;
-use sharing::Sharer;
-use sources::Sources;
-use spread::Spreader;
-use store::Store;
-use subscriptions::Subscriptions;
-use tables::Tables;
-use transport::Transport;
-use trust::Trust;
+use sharing::SharingState;
+use sources::TableSources;
+use spread::RecordSpreader;
+use store::RecordStore;
+use subscriptions::AddressSubscriptions;
+use tables::DerivedTables;
+use transport::GossipTransport;
+use trust::TrustState;
 use verdicts::VerdictPoller;
 
 #[doc(hidden)]
@@ -141,31 +141,31 @@ const TICK: Duration = Duration::from_secs(1);
 /// when [`Self::poll_timeout`] is due, and drains [`Self::poll_transmit`] and [`Self::poll_event`] after each call.
 pub struct Gossip {
     local: Arc<LocalHost>,
-    transport: Transport,
-    store: Store,
-    contacts: Contacts,
-    detector: Detector,
+    transport: GossipTransport,
+    store: RecordStore,
+    contacts: ContactHandler,
+    detector: FailureDetector,
     queries: OutstandingQueries,
-    reflexive: Reflexive,
+    reflexive: ReflexiveAddresses,
     /// The networks of this host's own links.
     links: Vec<Prefix>,
-    publisher: Publisher,
+    publisher: RecordPublisher,
     /// The bodies that this host has published of each sharded kind.
     shards: BTreeMap<RecordKind, Placed<Vec<u8>>>,
-    documents: Documents,
-    replication: Replication,
-    spreader: Spreader,
+    documents: DocumentStore,
+    replication: DefinitionReplicator,
+    spreader: RecordSpreader,
     verdicts: VerdictPoller,
-    trust: Trust,
-    renewal: Renewal,
+    trust: TrustState,
+    renewal: CertificateRenewal,
     former_member_calls: FormerMemberCalls,
     issuer: IssuerRole,
-    joins: JoinDesk,
+    joins: JoinForwarder,
     policy: CurrentPolicy,
-    tables: Tables,
+    tables: DerivedTables,
     service_cache: ServiceCache,
-    sharing: Sharer,
-    subscriptions: Subscriptions,
+    sharing: SharingState,
+    subscriptions: AddressSubscriptions,
     pods: PodExchange,
     /// When the next protocol period begins.
     next_tick: Instant,
@@ -197,29 +197,29 @@ impl Gossip {
         let box_keys = BoxKeys::new(box_secret, now);
         let box_key = box_keys.current.public;
         let mut gossip = Self {
-            transport: Transport::new(Arc::clone(&local), box_keys, rng),
-            store: Store::default(),
-            contacts: Contacts::new(Arc::clone(&local), now),
-            detector: Detector::new(local.host),
+            transport: GossipTransport::new(Arc::clone(&local), box_keys, rng),
+            store: RecordStore::default(),
+            contacts: ContactHandler::new(Arc::clone(&local), now),
+            detector: FailureDetector::new(local.host),
             queries: OutstandingQueries::default(),
-            reflexive: Reflexive::default(),
+            reflexive: ReflexiveAddresses::default(),
             links: Vec::new(),
-            publisher: Publisher::new(Arc::clone(&local), config.own, box_key),
+            publisher: RecordPublisher::new(Arc::clone(&local), config.own, box_key),
             shards: BTreeMap::new(),
-            documents: Documents::new(now),
-            replication: Replication::new(Arc::clone(&local), now),
-            spreader: Spreader::new(now),
+            documents: DocumentStore::new(now),
+            replication: DefinitionReplicator::new(Arc::clone(&local), now),
+            spreader: RecordSpreader::new(now),
             verdicts: VerdictPoller::new(now),
-            trust: Trust::new(Arc::clone(&local)),
-            renewal: Renewal::default(),
+            trust: TrustState::new(Arc::clone(&local)),
+            renewal: CertificateRenewal::default(),
             former_member_calls: FormerMemberCalls::default(),
             issuer: IssuerRole::new(),
-            joins: JoinDesk::default(),
+            joins: JoinForwarder::default(),
             policy: CurrentPolicy::default(),
-            tables: Tables::new(config.foreign, now),
+            tables: DerivedTables::new(config.foreign, now),
             service_cache: ServiceCache::default(),
-            sharing: Sharer::default(),
-            subscriptions: Subscriptions::default(),
+            sharing: SharingState::default(),
+            subscriptions: AddressSubscriptions::default(),
             pods: PodExchange::new(Arc::clone(&local)),
             next_tick: now + TICK,
             local,
@@ -245,7 +245,7 @@ impl Gossip {
         self.transport.outbox.poll_event()
     }
 
-    fn sources(&self) -> Sources<'_> {
-        Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust)
+    fn sources(&self) -> TableSources<'_> {
+        TableSources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust)
     }
 }

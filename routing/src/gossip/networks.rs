@@ -14,10 +14,10 @@ use overlay_wire::gossip::record::MAX_BODY_BYTES;
 use overlay_wire::gossip::{HostBody, NetworkEntry, NetworksBody, RecordKind};
 
 use super::outbox::Outbox;
-use super::sources::Sources;
+use super::sources::TableSources;
 use super::view::GossipEvent;
-use crate::networks::{Announcement, DefinedNetwork, Networks};
-use crate::ownership::Owner;
+use crate::networks::{ClusterNetworks, DefinedNetwork, NetworkAnnouncement};
+use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
 
 /// The extension of a record whose owner only mirrors its networks.
@@ -30,11 +30,11 @@ pub(super) struct NetworkTable {
     defined: BTreeMap<String, DefinedNetwork>,
     /// The defined networks that this host announces for older members.
     mirrored: BTreeMap<String, NetworkEntry>,
-    networks: Arc<Networks>,
+    networks: Arc<ClusterNetworks>,
 }
 
 impl NetworkTable {
-    pub(super) fn get(&self) -> &Arc<Networks> {
+    pub(super) fn get(&self) -> &Arc<ClusterNetworks> {
         &self.networks
     }
 
@@ -85,9 +85,9 @@ impl NetworkTable {
     }
 
     /// Merges the members' announcements.
-    pub(super) fn rebuild(&mut self, sources: Sources<'_>, rib: &Rib, outbox: &mut Outbox) {
-        let Sources { host, own_host, peers, store, trust, .. } = sources;
-        let own = Announcement {
+    pub(super) fn rebuild(&mut self, sources: TableSources<'_>, rib: &Rib, outbox: &mut Outbox) {
+        let TableSources { host, own_host, peers, store, trust, .. } = sources;
+        let own = NetworkAnnouncement {
             host: None,
             name: own_host.name.clone(),
             decides: trust.may_define_services(peers, host),
@@ -102,7 +102,7 @@ impl NetworkTable {
                     RecordKind::HOST => {
                         let prefixes = HostBody::decode(&record.body).map(|body| body.prefixes).unwrap_or_default();
                         // Skip what another host owns: nobody may take another host's containers out of their networks.
-                        let owner = Some(Owner::Member(peer.host));
+                        let owner = Some(PrefixOwner::Member(peer.host));
                         hosts.extend(host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner));
                     }
                     RecordKind::NETWORKS => {
@@ -115,7 +115,7 @@ impl NetworkTable {
                 }
             }
             if !networks.is_empty() {
-                announcements.push(Announcement {
+                announcements.push(NetworkAnnouncement {
                     host: Some(peer.host),
                     name: peer.member.name.clone(),
                     decides: trust.may_define_services(peers, peer.host),
@@ -125,7 +125,7 @@ impl NetworkTable {
         }
         hosts.sort_unstable();
         hosts.dedup();
-        let networks = Networks::new(&announcements, rib, hosts).with_definitions(self.defined.clone());
+        let networks = ClusterNetworks::new(&announcements, rib, hosts).with_definitions(self.defined.clone());
         if *self.networks != networks {
             self.networks = Arc::new(networks);
             outbox.emit(GossipEvent::NetworksChanged);

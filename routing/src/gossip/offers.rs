@@ -13,20 +13,20 @@ const OFFER_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration:
 
 /// The records recently offered to one member, so that one it does not want is not sent every second.
 #[derive(Debug, Default)]
-pub(super) struct Offers {
-    offered: BTreeMap<RecordKey, Offer>,
+pub(super) struct OfferBackoff {
+    offered: BTreeMap<RecordKey, RecordOffer>,
     /// The time until which there is no room for another offer.
     full_until: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Offer {
+struct RecordOffer {
     version: u64,
     next: Instant,
     pause: Duration,
 }
 
-impl Offers {
+impl OfferBackoff {
     pub(super) fn clear(&mut self) {
         self.offered.clear();
     }
@@ -57,7 +57,7 @@ impl Offers {
                         return false;
                     }
                 }
-                let offer = Offer { version: entry.version, next: now + OFFER_PAUSE.0, pause: OFFER_PAUSE.0 };
+                let offer = RecordOffer { version: entry.version, next: now + OFFER_PAUSE.0, pause: OFFER_PAUSE.0 };
                 self.offered.insert(entry.key, offer);
             }
         }

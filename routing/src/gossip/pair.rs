@@ -12,7 +12,7 @@ use x25519_dalek::{PublicKey, SharedSecret};
 
 use super::box_keys::{BoxKey, BoxKeys};
 use super::local::LocalHost;
-use crate::crypto::{Direction, Key, Sealed, diffie_hellman, seal};
+use crate::crypto::{ChannelDirection, SealedPayload, SymmetricKey, diffie_hellman, seal};
 
 /// It remembers 1,024 sequence numbers.
 type ReplayWindow = overlay_wire::replay::ReplayWindow<16>;
@@ -21,7 +21,7 @@ type ReplayWindow = overlay_wire::replay::ReplayWindow<16>;
 const MAX_FORMER: usize = 3;
 
 /// The channel to one member for as long as both hosts' runs last.
-pub(super) struct Pair {
+pub(super) struct PairChannel {
     their_epoch: u64,
     sequence: u64,
     /// The keys that seal. They always belong to the member's newest box key.
@@ -38,8 +38,8 @@ pub(super) struct Pair {
 pub(super) struct PairKeys {
     own_box: [u8; 32],
     their_box: [u8; 32],
-    send_key: Key,
-    receive_key: Key,
+    send_key: SymmetricKey,
+    receive_key: SymmetricKey,
     send_tag: [u8; 8],
     receive_tag: [u8; 8],
     gre_key: u32,
@@ -48,14 +48,14 @@ pub(super) struct PairKeys {
 
 /// Why a sealed datagram was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OpenError {
+pub(super) enum UnsealError {
     Unauthenticated,
     Replayed,
 }
 
 /// The state kept for a channel that ended because its member was removed.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ended {
+pub(super) struct EndedChannel {
     their_box: [u8; 32],
     their_epoch: u64,
     /// The highest sequence number accepted.
@@ -64,7 +64,7 @@ pub(super) struct Ended {
     pub(super) newest_seen: Option<(u64, u64)>,
 }
 
-pub(super) struct Opened {
+pub(super) struct OpenedDatagram {
     pub(super) message: Vec<u8>,
     /// Whether its sequence is the highest so far.
     pub(super) is_newest: bool,
@@ -85,9 +85,14 @@ impl PairKeys {
         their_box: [u8; 32],
         shared: &SharedSecret,
     ) -> Box<Self> {
-        let out =
-            Direction { cluster: &local.cluster, from: local.host, to: them, from_box: own_box, to_box: their_box };
-        let back = Direction { from: out.to, to: out.from, from_box: out.to_box, to_box: out.from_box, ..out };
+        let out = ChannelDirection {
+            cluster: &local.cluster,
+            from: local.host,
+            to: them,
+            from_box: own_box,
+            to_box: their_box,
+        };
+        let back = ChannelDirection { from: out.to, to: out.from, from_box: out.to_box, to_box: out.from_box, ..out };
         let lower = if local.host < them { out } else { back };
         Box::new(Self {
             own_box,
@@ -102,7 +107,7 @@ impl PairKeys {
     }
 }
 
-impl Pair {
+impl PairChannel {
     /// Opens a channel that counts from above `ended_at`. Its keys may be those of an ended channel, whose sequence numbers the
     /// other end still remembers.
     pub(super) fn new(keys: Box<PairKeys>, their_epoch: u64, ended_at: u64) -> Self {
@@ -118,12 +123,17 @@ impl Pair {
     }
 
     /// The state to keep when the member is removed.
-    pub(super) fn end(&self, newest_seen: Option<(u64, u64)>) -> Ended {
-        Ended { their_box: self.keys.their_box, their_epoch: self.their_epoch, highest: self.highest(), newest_seen }
+    pub(super) fn end(&self, newest_seen: Option<(u64, u64)>) -> EndedChannel {
+        EndedChannel {
+            their_box: self.keys.their_box,
+            their_epoch: self.their_epoch,
+            highest: self.highest(),
+            newest_seen,
+        }
     }
 
     /// Resumes from an ended channel with the same keys, so that nothing it could have accepted is accepted again.
-    pub(super) fn resume(mut self, ended: Option<&Ended>) -> Self {
+    pub(super) fn resume(mut self, ended: Option<&EndedChannel>) -> Self {
         if let Some(ended) = ended.filter(|ended| self.is_for(&ended.their_box, ended.their_epoch)) {
             self.keys.window = ReplayWindow::above(ended.highest);
         }
@@ -181,24 +191,29 @@ impl Pair {
     }
 
     /// Opens a datagram and marks its sequence as seen.
-    pub(super) fn open(&mut self, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) -> Result<Opened, OpenError> {
+    pub(super) fn open(
+        &mut self,
+        tag: [u8; 8],
+        sealed: &SealedPayload<'_>,
+        now: Instant,
+    ) -> Result<OpenedDatagram, UnsealError> {
         let their_epoch = self.their_epoch;
         let highest = self.highest();
-        let keys = self.all_keys_mut().find(|keys| keys.receive_tag == tag).ok_or(OpenError::Unauthenticated)?;
-        let bytes = sealed.open(&keys.receive_key).ok_or(OpenError::Unauthenticated)?;
-        let content = Content::decode(&bytes).map_err(|_| OpenError::Unauthenticated)?;
+        let keys = self.all_keys_mut().find(|keys| keys.receive_tag == tag).ok_or(UnsealError::Unauthenticated)?;
+        let bytes = sealed.open(&keys.receive_key).ok_or(UnsealError::Unauthenticated)?;
+        let content = Content::decode(&bytes).map_err(|_| UnsealError::Unauthenticated)?;
         if content.boot_epoch != their_epoch {
-            return Err(OpenError::Unauthenticated);
+            return Err(UnsealError::Unauthenticated);
         }
         if !keys.window.accept(content.sequence) {
-            return Err(OpenError::Replayed);
+            return Err(UnsealError::Replayed);
         }
 
         let own_box = keys.own_box;
         if self.next.as_ref().is_some_and(|next| next.own_box == own_box) {
             self.confirmed.get_or_insert(now);
         }
-        Ok(Opened { message: content.message.to_vec(), is_newest: content.sequence > highest })
+        Ok(OpenedDatagram { message: content.message.to_vec(), is_newest: content.sequence > highest })
     }
 
     /// Accepts datagrams for this host's next box key, or with `None` no longer does.

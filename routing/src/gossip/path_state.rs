@@ -8,11 +8,11 @@ const AVOID_TIME: (Duration, Duration) = (Duration::from_secs(300), Duration::fr
 
 /// The state of path selection for one member.
 #[derive(Debug, Default)]
-pub(super) struct Paths {
+pub(super) struct PathSelection {
     /// Path probes whose answers are awaited, at most one per address.
     pub(super) probes: Vec<PendingPathProbe>,
     /// The preferred address, if we left it because it lost packets while another did not.
-    pub(super) avoided: Option<Shunned>,
+    pub(super) avoided: Option<AvoidedAddress>,
     /// When the preferred address is next probed, and the interval after that.
     pub(super) next_return: Option<Instant>,
     pub(super) return_pause: Duration,
@@ -31,7 +31,7 @@ pub(super) struct Paths {
     pub(super) next_near: Option<Instant>,
 }
 
-impl Paths {
+impl PathSelection {
     /// Notes that first contact was made.
     pub(super) fn note_first_contact(&mut self, now: Instant) {
         (self.first_contact_at, self.next_return, self.next_near) = (Some(now), None, None);
@@ -47,13 +47,13 @@ impl Paths {
             Some(avoided) => (avoided.time * 2).min(AVOID_TIME.1),
             None => AVOID_TIME.0,
         };
-        self.avoided = Some(Shunned { address, until: now + time, time });
+        self.avoided = Some(AvoidedAddress { address, until: now + time, time });
     }
 }
 
 /// An address that is being avoided.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Shunned {
+pub(super) struct AvoidedAddress {
     pub(super) address: SocketAddr,
     pub(super) until: Instant,
     /// How long it is avoided this time.
@@ -65,12 +65,12 @@ pub(super) struct PendingPathProbe {
     pub(super) nonce: u64,
     pub(super) to: SocketAddr,
     pub(super) sent: Instant,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: ProbePurpose,
 }
 
 /// The action to take when a path probe is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ProbePurpose {
     /// Switch to this address, because the current one loses packets.
     Failover,
     /// Switch to the preferred address, because the current one was chosen only for answering first.

@@ -16,13 +16,13 @@ use overlay_wire::gossip::{HostBody, Message, Record};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
-use super::indirect_state::Path;
-use super::path_state::{PendingPathProbe, Purpose};
+use super::indirect_state::DatagramPath;
+use super::path_state::{PendingPathProbe, ProbePurpose};
 use super::peer::{MAX_CANDIDATES, Peer};
-use super::peers::Peers;
-use super::reflexive::{Reflexive, is_private};
-use super::transport::Transport;
-use super::view::{Authority, GossipEvent, MemberState};
+use super::peers::GossipPeers;
+use super::reflexive::{ReflexiveAddresses, is_private};
+use super::transport::GossipTransport;
+use super::view::{GossipEvent, MemberAuthority, MemberState};
 
 /// How long the answer to a path probe may take.
 const PATH_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,10 +84,11 @@ impl Peer {
 }
 
 /// Replaces the configured addresses of certified members, and immediately tries the members that are not answering.
-pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
+pub(super) fn set_endpoints(transport: &mut GossipTransport, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
     let of = |host: &HostId| given.get(host).copied();
-    let is_other =
-        |peer: &&Peer| peer.authority != Authority::Static && peer.member.endpoints.first().copied() != of(&peer.host);
+    let is_other = |peer: &&Peer| {
+        peer.authority != MemberAuthority::Static && peer.member.endpoints.first().copied() != of(&peer.host)
+    };
     let others: Vec<HostId> = transport.peers.values().filter(is_other).map(|peer| peer.host).collect();
     if others.is_empty() {
         return;
@@ -103,7 +104,7 @@ pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, 
 }
 
 /// Tries a member's other addresses while gossip gets through and packets do not. Returns whether to try other relays instead.
-pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: DataPath, now: Instant) -> bool {
+pub(super) fn note_data_path(transport: &mut GossipTransport, member: HostId, found: DataPath, now: Instant) -> bool {
     let delay = if transport.host() < member { Duration::ZERO } else { HIGHER_ID_DELAY };
     let Some(peer) = transport.peers.get_mut(&member) else { return false };
     let paths = &mut peer.paths;
@@ -125,16 +126,16 @@ pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: D
     paths.next_failover = Some(now + paths.failover_pause);
     paths.failover_pause = (paths.failover_pause * 2).min(FAILOVER_PAUSE.1);
     let current = match peer.path() {
-        Some(Path::Direct(current)) if peer.endpoint.is_some() => current,
-        Some(Path::IndirectPath(_)) => return true,
+        Some(DatagramPath::Direct(current)) if peer.endpoint.is_some() => current,
+        Some(DatagramPath::IndirectPath(_)) => return true,
         _ => return false,
     };
     let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
-    others.into_iter().for_each(|other| try_path(transport, member, other, Purpose::Failover, now));
+    others.into_iter().for_each(|other| try_path(transport, member, other, ProbePurpose::Failover, now));
     false
 }
 
-fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
+fn try_path(transport: &mut GossipTransport, host: HostId, to: SocketAddr, purpose: ProbePurpose, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     let probes = &mut peer.paths.probes;
@@ -143,17 +144,17 @@ fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Pu
         probes.remove(0);
     }
     probes.push(PendingPathProbe { nonce, to, sent: now, purpose });
-    transport.send_on(host, &Message::PathProbe { nonce }, Path::Direct(to));
+    transport.send_on(host, &Message::PathProbe { nonce }, DatagramPath::Direct(to));
 }
 
 /// Replies to the path probe's source without changing the path in use.
-pub(super) fn handle_path_probe(transport: &mut Transport, host: HostId, from: Path, nonce: u64) {
+pub(super) fn handle_path_probe(transport: &mut GossipTransport, host: HostId, from: DatagramPath, nonce: u64) {
     transport.answer(host, &Message::PathAck { nonce, observed: from.direct() }, from);
 }
 
 /// Handles the answer to a path probe. Returns whether it was accepted.
 pub(super) fn handle_path_ack(
-    transport: &mut Transport,
+    transport: &mut GossipTransport,
     host: HostId,
     from: SocketAddr,
     nonce: u64,
@@ -165,7 +166,7 @@ pub(super) fn handle_path_ack(
     let is_answered = |probe: &PendingPathProbe| probe.nonce == nonce && probe.to == from;
     let Some(at) = peer.paths.probes.iter().position(is_answered) else { return false };
     let probe = peer.paths.probes[at];
-    if probe.purpose != Purpose::Failover && !has_lower_id && !peer.sees_us_at(observed) {
+    if probe.purpose != ProbePurpose::Failover && !has_lower_id && !peer.sees_us_at(observed) {
         // Switching would make the member switch too. Keep the probe as if there had been no answer.
         return false;
     }
@@ -174,12 +175,12 @@ pub(super) fn handle_path_ack(
         return false;
     }
     let proven = match probe.purpose {
-        Purpose::Failover | Purpose::FirstReturn => true,
-        Purpose::Near => {
+        ProbePurpose::Failover | ProbePurpose::FirstReturn => true,
+        ProbePurpose::Near => {
             (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
             false
         }
-        Purpose::Return => {
+        ProbePurpose::Return => {
             peer.paths.answers += 1;
             peer.paths.answers >= RETURN_AFTER && peer.preferred() == Some(from)
         }
@@ -187,7 +188,7 @@ pub(super) fn handle_path_ack(
     if proven {
         peer.paths.probes.clear();
         let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
-        if let (Purpose::Failover, Some(home)) = (probe.purpose, home) {
+        if let (ProbePurpose::Failover, Some(home)) = (probe.purpose, home) {
             peer.paths.avoid(home, now);
         }
         use_path(transport, host, from, now);
@@ -196,7 +197,7 @@ pub(super) fn handle_path_ack(
 }
 
 /// Switches to the source of the newest authenticated datagram, and sends from the address on which it arrived.
-pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
+pub(super) fn follow(transport: &mut GossipTransport, host: HostId, from: SocketAddr, now: Instant) {
     let has_lower_id = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.endpoint != Some(from) {
@@ -213,7 +214,7 @@ pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, 
 }
 
 /// Switches to an address that has answered, and makes the member follow.
-pub(super) fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instant) {
+pub(super) fn use_path(transport: &mut GossipTransport, host: HostId, to: SocketAddr, now: Instant) {
     transport.move_endpoint(host, to);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     peer.paths.answers = 0;
@@ -228,7 +229,7 @@ pub(super) fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, 
 }
 
 /// Probes the preferred address of members that are currently reached at another, most overdue first.
-pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
+pub(super) fn return_tick(transport: &mut GossipTransport, now: Instant) {
     let due = |peer: &Peer| {
         let paths = &peer.paths;
         let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
@@ -245,7 +246,7 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
 
 /// Probes members' addresses in the networks of this host's own links. Many sites use the same private range, so such an address is
 /// preferred only once it has answered.
-pub(super) fn near_tick(transport: &mut Transport, links: &[Prefix], now: Instant) {
+pub(super) fn near_tick(transport: &mut GossipTransport, links: &[Prefix], now: Instant) {
     let due = |peer: &Peer| {
         let is_due = peer.is_up_directly() && peer.paths.next_near.is_none_or(|at| at <= now);
         let near = peer.address_on(links).filter(|near| is_due && peer.paths.near != Some(*near))?;
@@ -259,21 +260,21 @@ pub(super) fn near_tick(transport: &mut Transport, links: &[Prefix], now: Instan
                 paths.first_contact_at.map_or(NEW_FOR, |contacted_at| now.saturating_duration_since(contacted_at));
             paths.next_near = Some(now + known_for.min(RETURN_PAUSE.1));
         }
-        try_path(transport, host, near, Purpose::Near, now);
+        try_path(transport, host, near, ProbePurpose::Near, now);
     }
 }
 
-fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, now: Instant) {
-    let mut purpose = Purpose::Return;
+fn probe_preferred(transport: &mut GossipTransport, host: HostId, home: SocketAddr, now: Instant) {
+    let mut purpose = ProbePurpose::Return;
     if let Some(peer) = transport.peers.get_mut(&host) {
         let paths = &mut peer.paths;
         let known_for = paths.first_contact_at.map(|contacted_at| now.saturating_duration_since(contacted_at));
         let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
-            purpose = Purpose::FirstReturn;
+            purpose = ProbePurpose::FirstReturn;
             // The answer may be lost, so retry after one second, then two, four and so on.
             time.max(Duration::from_secs(1))
         } else {
-            if paths.probes.iter().any(|probe| probe.purpose == Purpose::Return) || paths.return_pause.is_zero() {
+            if paths.probes.iter().any(|probe| probe.purpose == ProbePurpose::Return) || paths.return_pause.is_zero() {
                 // The last one was not answered, or this is the first.
                 paths.near.take_if(|_| !paths.return_pause.is_zero());
                 paths.answers = 0;
@@ -284,14 +285,19 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
             paths.return_pause
         };
         paths.next_return = Some(now + pause);
-        paths.probes.retain(|probe| probe.purpose != Purpose::Return);
+        paths.probes.retain(|probe| probe.purpose != ProbePurpose::Return);
     }
     try_path(transport, host, home, purpose, now);
 }
 
 /// Keeps the mappings of a NAT open by probing idle members. Members that see a local address are on this side of the
 /// NAT.
-pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, own: &[SocketAddr], now: Instant) {
+pub(super) fn keepalive_tick(
+    transport: &mut GossipTransport,
+    reflexive: &ReflexiveAddresses,
+    own: &[SocketAddr],
+    now: Instant,
+) {
     if !reflexive.is_behind_nat() {
         return;
     }
@@ -310,7 +316,7 @@ pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, o
 
 /// Called when a member without a direct path publishes new addresses. Both ends try each other immediately, which is what opens
 /// a path through two NATs. Returns whether there are new ones.
-pub(super) fn contact_moved(peers: &mut Peers, record: &Record, now: Instant) -> bool {
+pub(super) fn contact_moved(peers: &mut GossipPeers, record: &Record, now: Instant) -> bool {
     let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
     let Some(peer) = peers.get_mut(&record.key.owner) else { return false };
     let candidates = peer.candidates();

@@ -13,12 +13,12 @@ use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
 use super::config::StaticMember;
-use super::indirect_state::{IndirectPathState, Path};
+use super::indirect_state::{DatagramPath, IndirectPathState};
 use super::limiter::{Bucket, Rate};
-use super::offers::Offers;
-use super::pair::Pair;
-use super::path_state::Paths;
-use super::view::{Authority, CertificateStatus, DownReason, MemberState};
+use super::offers::OfferBackoff;
+use super::pair::PairChannel;
+use super::path_state::PathSelection;
+use super::view::{CertificateStatus, DownReason, MemberAuthority, MemberState};
 use crate::crypto::IntroduceKeys;
 use crate::past_member::LastContact;
 
@@ -56,7 +56,7 @@ pub(super) const MAX_CANDIDATES: usize = 12;
 
 pub(super) struct Peer {
     pub(super) member: StaticMember,
-    pub(super) authority: Authority,
+    pub(super) authority: MemberAuthority,
     pub(super) cert_status: CertificateStatus,
     /// The pool prefixes that it may keep announcing while its certificate is outside its validity period.
     pub(super) frozen: BTreeSet<Prefix>,
@@ -66,7 +66,7 @@ pub(super) struct Peer {
     pub(super) state: MemberState,
     pub(super) since: Instant,
     pub(super) down_reason: Option<DownReason>,
-    pub(super) pair: Option<Pair>,
+    pub(super) pair: Option<PairChannel>,
     pub(super) previous_gre_key: Option<(u32, Instant)>,
     /// The source of the newest authenticated datagram.
     pub(super) endpoint: Option<SocketAddr>,
@@ -87,15 +87,15 @@ pub(super) struct Peer {
     pub(super) keys_changed_at: Option<Instant>,
     pub(super) rtt: Option<Duration>,
     /// Single probes, for display.
-    pub(super) outcomes: Outcomes,
+    pub(super) outcomes: LossHistory,
     /// Rounds: lost when neither the probe nor its repetition was answered.
-    pub(super) rounds: Outcomes,
-    pub(super) contact: Contact,
-    pub(super) probe: Option<Probe>,
+    pub(super) rounds: LossHistory,
+    pub(super) contact: ContactState,
+    pub(super) probe: Option<LivenessProbe>,
     /// When the last round began.
     pub(super) round_began: Instant,
-    pub(super) verification: Verification,
-    pub(super) paths: Paths,
+    pub(super) verification: FailureVerification,
+    pub(super) paths: PathSelection,
     pub(super) indirect: IndirectPathState,
     /// The feature bits of its HOST record, and its REACH record.
     pub(super) features: u64,
@@ -118,10 +118,10 @@ pub(super) struct Peer {
     pub(super) last_rumour: Option<Instant>,
     /// When an older run with its identity was last reported.
     pub(super) last_older_run: Option<Instant>,
-    pub(super) offers: Offers,
+    pub(super) offers: OfferBackoff,
     /// Records that it requested before its address was validated.
     pub(super) requested: Vec<RecordKey>,
-    pub(super) verdicts: Verdicts,
+    pub(super) verdicts: PeerVerdicts,
     pub(super) labels: LabelExchange,
     /// Its entry in the timer index.
     pub(super) timer: Option<Instant>,
@@ -129,7 +129,7 @@ pub(super) struct Peer {
 
 /// The member's verdicts on this host's prefixes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Verdicts {
+pub(super) struct PeerVerdicts {
     pub(super) version: u64,
     pub(super) entries: Vec<(Prefix, RouteVerdict)>,
     pub(super) next_request: Option<Instant>,
@@ -162,7 +162,7 @@ impl LabelExchange {
 }
 
 /// First contact with a member.
-pub(super) struct Contact {
+pub(super) struct ContactState {
     /// When to send the next; `None` while the member answers.
     pub(super) next: Option<Instant>,
     pub(super) pause: Duration,
@@ -187,9 +187,9 @@ pub(super) struct PendingContact {
 
 /// A probe round in progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Probe {
+pub(super) struct LivenessProbe {
     pub(super) nonce: u64,
-    pub(super) to: Path,
+    pub(super) to: DatagramPath,
     pub(super) sent: Instant,
     pub(super) deadline: Instant,
     pub(super) stage: ProbeStage,
@@ -210,7 +210,7 @@ pub(super) enum ProbeStage {
     Indirect,
 }
 
-impl Probe {
+impl LivenessProbe {
     /// When the probe that this nonce belongs to was sent.
     pub(super) fn sent_with(&self, nonce: u64) -> Option<Instant> {
         let repeated = self.repeated.filter(|(again, _)| *again == nonce).map(|(_, sent)| sent);
@@ -220,7 +220,7 @@ impl Probe {
 
 /// The verification rounds that this host runs before a verdict.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Verification {
+pub(super) struct FailureVerification {
     pub(super) failed: u32,
     /// Failed rounds in which another member reached it.
     pub(super) reached_by_others: u32,
@@ -232,13 +232,13 @@ pub(super) struct Verification {
 
 /// The last 64 probes or rounds: a set bit is a lost one.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Outcomes {
+pub(super) struct LossHistory {
     lost: u64,
     count: u32,
 }
 
 impl Peer {
-    pub(super) fn new(member: StaticMember, authority: Authority, now: Instant, first_contact: Instant) -> Self {
+    pub(super) fn new(member: StaticMember, authority: MemberAuthority, now: Instant, first_contact: Instant) -> Self {
         Self {
             authority,
             cert_status: CertificateStatus::Full,
@@ -261,9 +261,9 @@ impl Peer {
             last_heard: None,
             keys_changed_at: None,
             rtt: None,
-            outcomes: Outcomes::default(),
-            rounds: Outcomes::default(),
-            contact: Contact {
+            outcomes: LossHistory::default(),
+            rounds: LossHistory::default(),
+            contact: ContactState {
                 next: Some(first_contact),
                 pause: CONTACT_FIRST,
                 attempt: 0,
@@ -273,8 +273,8 @@ impl Peer {
             },
             probe: None,
             round_began: now,
-            verification: Verification::default(),
-            paths: Paths::default(),
+            verification: FailureVerification::default(),
+            paths: PathSelection::default(),
             indirect: IndirectPathState::default(),
             features: 0,
             reach: ReachBody::default(),
@@ -290,9 +290,9 @@ impl Peer {
             last_prompt_probe: None,
             last_rumour: None,
             last_older_run: None,
-            offers: Offers::default(),
+            offers: OfferBackoff::default(),
             requested: Vec::new(),
-            verdicts: Verdicts::default(),
+            verdicts: PeerVerdicts::default(),
             labels: LabelExchange::default(),
             timer: None,
         }
@@ -346,8 +346,8 @@ impl Peer {
     }
 
     /// The path that datagrams take.
-    pub(super) fn path(&self) -> Option<Path> {
-        self.indirect.current().map(Path::IndirectPath).or_else(|| self.address().map(Path::Direct))
+    pub(super) fn path(&self) -> Option<DatagramPath> {
+        self.indirect.current().map(DatagramPath::IndirectPath).or_else(|| self.address().map(DatagramPath::Direct))
     }
 
     /// Whether it is up, and reached without a relay or a stream.
@@ -364,19 +364,19 @@ impl Peer {
     /// failed verification rounds or while the member is unreachable.
     ///
     /// Not so right after its restart. Those rounds have failed because it was down, and it would follow a probe to another address.
-    pub(super) fn probe_path(&self, now: Instant) -> Option<Path> {
+    pub(super) fn probe_path(&self, now: Instant) -> Option<DatagramPath> {
         if let Some(indirect) = self.indirect.current() {
-            return Some(Path::IndirectPath(indirect));
+            return Some(DatagramPath::IndirectPath(indirect));
         }
         if self.keys_changed_at.is_some_and(|at| now.saturating_duration_since(at) < FRESH_KEYS) {
-            return self.address().map(Path::Direct);
+            return self.address().map(DatagramPath::Direct);
         }
 
         let candidates = self.candidates();
         let reachable = self.state.is_reachable();
         let attempt =
             if reachable { self.verification.failed.saturating_sub(2) } else { self.contact.attempt } as usize;
-        if candidates.is_empty() { None } else { Some(Path::Direct(candidates[attempt % candidates.len()])) }
+        if candidates.is_empty() { None } else { Some(DatagramPath::Direct(candidates[attempt % candidates.len()])) }
     }
 
     /// All of its known addresses.
@@ -438,7 +438,7 @@ impl Peer {
     }
 }
 
-impl Verification {
+impl FailureVerification {
     /// How many consecutive rounds must fail before a verdict.
     ///
     /// The number depends on the share of rounds lost so far. It keeps false verdicts rarer than one in 10^9 rounds
@@ -458,7 +458,7 @@ impl Verification {
     }
 }
 
-impl Outcomes {
+impl LossHistory {
     pub(super) fn save(self) -> (u64, u32) {
         (self.lost, self.count)
     }
@@ -491,7 +491,7 @@ mod tests {
 
     #[test]
     fn loss_counts_the_last_64_probes() {
-        let mut outcomes = Outcomes::default();
+        let mut outcomes = LossHistory::default();
         assert_eq!(outcomes.loss_percent(), 0);
         outcomes.push(true);
         assert_eq!(outcomes.loss_percent(), 100);
@@ -503,7 +503,8 @@ mod tests {
 
     #[test]
     fn more_loss_needs_more_rounds() {
-        let rounds = |loss_before, helpers| Verification { loss_before, ..Default::default() }.rounds_needed(helpers);
+        let rounds =
+            |loss_before, helpers| FailureVerification { loss_before, ..Default::default() }.rounds_needed(helpers);
         assert_eq!([rounds(0, true), rounds(19, true), rounds(36, true), rounds(51, true)], [6, 10, 14, 20]);
         assert_eq!([rounds(0, false), rounds(19, false), rounds(51, false)], [6, 13, 30]);
     }

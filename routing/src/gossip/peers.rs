@@ -14,7 +14,7 @@ use super::peer::Peer;
 
 /// The members, and when each next needs attention.
 #[derive(Default)]
-pub(super) struct Peers {
+pub(super) struct GossipPeers {
     members: BTreeMap<HostId, Peer>,
     /// The keys of `members`, for lookup by index.
     order: Vec<HostId>,
@@ -24,7 +24,7 @@ pub(super) struct Peers {
     all_touched: bool,
 }
 
-impl Peers {
+impl GossipPeers {
     pub(super) fn get(&self, host: &HostId) -> Option<&Peer> {
         self.members.get(host)
     }

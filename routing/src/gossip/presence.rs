@@ -15,10 +15,10 @@ use rand_core::{RngCore as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::local::LocalHost;
-use super::store::Store;
-use super::transport::Transport;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
 use super::view::GossipEvent;
-use crate::crypto::{IntroduceKeys, Key, Sealed, introduce_signed_bytes, seal};
+use crate::crypto::{IntroduceKeys, SealedPayload, SymmetricKey, introduce_signed_bytes, seal};
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::mark::mark_nonce;
 
@@ -29,7 +29,7 @@ const REPORT_GAP: Duration = Duration::from_secs(20);
 
 /// A host to ask. With the requester's own identity, it is the machine that ran it last.
 #[derive(Debug, Clone)]
-pub struct Witness {
+pub struct PresenceTarget {
     /// Its identity.
     pub identity: IdentityPublic,
     /// The addresses to try.
@@ -38,7 +38,7 @@ pub struct Witness {
 
 /// The answers to a [`PresenceCheck`] so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Presence {
+pub struct PresenceReport {
     /// The address of another machine that has proved to run the identity.
     pub running_at: Option<IpAddr>,
     /// Whether any member has answered.
@@ -55,8 +55,8 @@ pub struct PresenceCheck {
     cluster: [u8; 32],
     datagrams: Vec<(SocketAddr, Vec<u8>)>,
     /// The key of each query and its recipient, by its ephemeral key.
-    keys: BTreeMap<[u8; 32], (Key, IdentityPublic)>,
-    presence: Presence,
+    keys: BTreeMap<[u8; 32], (SymmetricKey, IdentityPublic)>,
+    presence: PresenceReport,
 }
 
 impl std::fmt::Debug for PresenceCheck {
@@ -72,7 +72,7 @@ impl PresenceCheck {
         identity: &IdentityKey,
         cluster: [u8; 32],
         boot_epoch: u64,
-        targets: &[Witness],
+        targets: &[PresenceTarget],
         seed: [u8; 32],
     ) -> Self {
         let mut rng = ChaCha20Rng::from_seed(seed);
@@ -98,7 +98,7 @@ impl PresenceCheck {
                 if target.identity == own { Some(direct.clone()) } else { ask(target.identity, direct.clone()) };
             datagrams.extend(target.endpoints.iter().filter_map(|to| Some((*to, datagram.clone()?))));
         }
-        Self { identity: own, cluster, datagrams, keys, presence: Presence::default() }
+        Self { identity: own, cluster, datagrams, keys, presence: PresenceReport::default() }
     }
 
     /// Returns the datagrams to send, each with its destination.
@@ -109,7 +109,7 @@ impl PresenceCheck {
 
     /// Returns what the answers have shown.
     #[must_use]
-    pub fn presence(&self) -> Presence {
+    pub fn presence(&self) -> PresenceReport {
         self.presence
     }
 
@@ -117,7 +117,7 @@ impl PresenceCheck {
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8]) {
         let Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) = Envelope::parse(bytes) else { return };
         let Some((key, sender)) = self.keys.get(&ephemeral) else { return };
-        let Some(content) = (Sealed { header, nonce, ciphertext }).open(key) else { return };
+        let Some(content) = (SealedPayload { header, nonce, ciphertext }).open(key) else { return };
         match PresenceAnswer::decode(&content) {
             Ok(PresenceAnswer::Running(address)) if *sender == self.identity => {
                 self.presence.running_at = Some(address.unwrap_or(from).ip());
@@ -145,7 +145,7 @@ pub(super) struct OpenedQuery {
     pub(super) query: PresenceQuery,
     pub(super) from: SocketAddr,
     pub(super) ephemeral: [u8; 32],
-    pub(super) key: Key,
+    pub(super) key: SymmetricKey,
 }
 
 /// The side of members and of the running host.
@@ -160,7 +160,7 @@ impl PresenceResponder {
     /// Passes a running host's answer back to the requester. Returns whether the datagram is one.
     pub(super) fn pass_back(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         from: SocketAddr,
         ephemeral: [u8; 32],
         datagram: &[u8],
@@ -173,8 +173,8 @@ impl PresenceResponder {
     /// Answers a query of a member, or of a copy of this host. Returns `None` if it is neither.
     pub(super) fn answer(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         local: &LocalHost,
         opened: OpenedQuery,
         now: Instant,
@@ -221,7 +221,7 @@ impl PresenceResponder {
 }
 
 fn seal_with(
-    key: &Key,
+    key: &SymmetricKey,
     recipient: &IdentityPublic,
     ephemeral: &[u8; 32],
     content: &[u8],

@@ -16,8 +16,8 @@ use super::config::{GossipError, OwnHost};
 use super::documents::document_key;
 use super::local::LocalHost;
 use super::outbox::Outbox;
-use super::reflexive::Reflexive;
-use super::store::{MAX_RECORDS_PER_OWNER, Store, record_hash};
+use super::reflexive::ReflexiveAddresses;
+use super::store::{MAX_RECORDS_PER_OWNER, RecordStore, record_hash};
 use super::validation::is_valid_body;
 use super::view::GossipEvent;
 
@@ -25,7 +25,7 @@ use super::view::GossipEvent;
 const RECLAIM_GAP: Duration = Duration::from_secs(10);
 
 /// Signs this host's records with ever higher versions.
-pub(super) struct Publisher {
+pub(super) struct RecordPublisher {
     local: Arc<LocalHost>,
     own: OwnHost,
     box_key: [u8; 32],
@@ -38,7 +38,7 @@ pub(super) struct Publisher {
 }
 
 /// The next step after one of our records has come back from the network.
-pub(super) enum Returned {
+pub(super) enum ReturnedRecordAction {
     Done,
     /// It is a kind that outlives a run, so it was stored and takes effect like any new record.
     Restored,
@@ -46,7 +46,7 @@ pub(super) enum Returned {
     Overrule(Vec<u8>),
 }
 
-impl Publisher {
+impl RecordPublisher {
     pub(super) fn new(local: Arc<LocalHost>, own: OwnHost, box_key: [u8; 32]) -> Self {
         Self {
             next_version: local.boot_epoch.max(1),
@@ -69,7 +69,7 @@ impl Publisher {
     }
 
     /// Stores a record that a predecessor has published in this run, unless a newer one is held.
-    pub(super) fn adopt(&mut self, store: &mut Store, record: Record) {
+    pub(super) fn adopt(&mut self, store: &mut RecordStore, record: Record) {
         self.published_here.insert(record.key);
         store.merge(record);
     }
@@ -110,7 +110,7 @@ impl Publisher {
     pub(super) fn host_body(
         &self,
         own: &OwnHost,
-        reflexive: &Reflexive,
+        reflexive: &ReflexiveAddresses,
         certificate: Option<&SignedCertificate>,
     ) -> Result<Vec<u8>, GossipError> {
         let outside = reflexive.endpoints();
@@ -131,7 +131,7 @@ impl Publisher {
     fn host_body_with(
         &self,
         own: &OwnHost,
-        reflexive: &Reflexive,
+        reflexive: &ReflexiveAddresses,
         certificate: Option<&SignedCertificate>,
         endpoints: Vec<SocketAddr>,
     ) -> Result<Vec<u8>, GossipError> {
@@ -158,7 +158,7 @@ impl Publisher {
     }
 
     /// Signs and stores a record unless this run has already published the same body. Returns its version.
-    pub(super) fn publish(&mut self, store: &mut Store, key: RecordKey, body: Vec<u8>) -> Option<u64> {
+    pub(super) fn publish(&mut self, store: &mut RecordStore, key: RecordKey, body: Vec<u8>) -> Option<u64> {
         #[cfg(test)]
         assert!(body.len() <= overlay_wire::gossip::record::MAX_BODY_BYTES);
         if self.published_here.contains(&key) && store.get(&key).is_some_and(|held| held.body == body) {
@@ -173,7 +173,7 @@ impl Publisher {
     }
 
     /// The records of this run that the store has dropped, because this host has too many.
-    pub(super) fn displaced<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = RecordKey> + 'a {
+    pub(super) fn displaced<'a>(&'a self, store: &'a RecordStore) -> impl Iterator<Item = RecordKey> + 'a {
         self.published_here.iter().copied().filter(|key| store.get(key).is_none())
     }
 
@@ -181,20 +181,20 @@ impl Publisher {
     /// versions continue above it.
     pub(super) fn handle_returned(
         &mut self,
-        store: &mut Store,
+        store: &mut RecordStore,
         outbox: &mut Outbox,
         record: Record,
         now: Instant,
-    ) -> Returned {
+    ) -> ReturnedRecordAction {
         let key = record.key;
         let held = store.get(&key).map(|held| (held.version, record_hash(held)));
         if held.is_some_and(|held| (record.version, record_hash(&record)) <= held) {
-            return Returned::Done;
+            return ReturnedRecordAction::Done;
         }
         let signed = record.signed_bytes(&self.local.cluster);
         if self.local.identity.public().verify(&signed, &record.signature).is_err() {
             outbox.counters.records_refused += 1;
-            return Returned::Done;
+            return ReturnedRecordAction::Done;
         }
         let outlives_a_run = matches!(key.kind, RecordKind::POLICY | RecordKind::ISSUER | RecordKind::REISSUED)
             || key == document_key(key.owner, RecordKind::POLICY);
@@ -202,17 +202,17 @@ impl Publisher {
             // Cluster-wide records that this host published in an earlier run stay published.
             self.next_version = self.next_version.max(record.version.saturating_add(1));
             store.merge(record);
-            return Returned::Restored;
+            return ReturnedRecordAction::Restored;
         }
         if held.is_none() && record.is_withdrawal() {
             self.next_version = self.next_version.max(record.version.saturating_add(1));
             store.merge(record);
-            return Returned::Done;
+            return ReturnedRecordAction::Done;
         }
         // A clone would overrule us in turn, so do this at most once every ten seconds.
         let recent = self.reclaimed.get(&key).is_some_and(|at| now.saturating_duration_since(*at) < RECLAIM_GAP);
         if recent || self.reclaimed.len() > MAX_RECORDS_PER_OWNER {
-            return Returned::Done;
+            return ReturnedRecordAction::Done;
         }
         self.reclaimed.insert(key, now);
         if let Ok(body) = HostBody::decode(&record.body)
@@ -225,7 +225,7 @@ impl Publisher {
         let body = store.get(&key).map(|held| held.body.clone()).unwrap_or_default();
         self.next_version = self.next_version.max(record.version.saturating_add(1));
         self.published_here.remove(&key);
-        Returned::Overrule(body)
+        ReturnedRecordAction::Overrule(body)
     }
 }
 

@@ -13,11 +13,11 @@ use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::gossip::reach::ReachMessage;
 use rand_core::RngCore as _;
 
-use super::indirect_state::{Aim, CandidateProbe, Path, Search};
+use super::indirect_state::{CandidateProbe, DatagramPath, DirectPathSearch, ProbeGoal};
 use super::paths;
 use super::peer::{HELP_RATE, Peer};
-use super::reflexive::{Reflexive, is_private};
-use super::transport::Transport;
+use super::reflexive::{ReflexiveAddresses, is_private};
+use super::transport::GossipTransport;
 use super::view::GossipEvent;
 
 /// The TTL of each step of a round, where 0 is the usual one. The first step opens each side's own NAT for the second.
@@ -44,7 +44,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const COOLDOWN: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(300));
 
 /// The factor by which pauses grow with the number of indirect paths, so that the probes of one host stay few.
-pub(super) fn pause_factor(transport: &Transport) -> u32 {
+pub(super) fn pause_factor(transport: &GossipTransport) -> u32 {
     1 + transport.relaying.indirect_count / 32
 }
 
@@ -54,7 +54,8 @@ pub(super) fn begin_search(peer: &mut Peer, has_lower_id: bool, now: Instant) {
     let cooldown = unstable.map_or(Duration::ZERO, |(_, cooldown)| (cooldown * 2).clamp(COOLDOWN.0, COOLDOWN.1));
     let next_step = Some(now + cooldown + if has_lower_id { Duration::ZERO } else { HIGHER_ID_DELAY });
     let left = peer.endpoint.filter(|_| peer.state.is_reachable());
-    peer.indirect.search = Search { left, cooldown_until: Some(now + cooldown), next_step, ..Search::default() };
+    peer.indirect.search =
+        DirectPathSearch { left, cooldown_until: Some(now + cooldown), next_step, ..DirectPathSearch::default() };
 }
 
 /// Starts the rounds again, because one of the two hosts has another address.
@@ -70,7 +71,7 @@ fn is_in_cooldown(peer: &Peer, now: Instant) -> bool {
 }
 
 /// The pause before a round, and its steps.
-fn plan(peer: &Peer, reflexive: &Reflexive, round: u32) -> (Duration, &'static [u8]) {
+fn plan(peer: &Peer, reflexive: &ReflexiveAddresses, round: u32) -> (Duration, &'static [u8]) {
     let plain_rounds = match peer.indirect.search.left {
         None => Some(PLAIN_ROUNDS),
         Some(left) => (!is_private(left.ip())).then_some(PLAIN_ROUNDS_AFTER_OUTAGE),
@@ -84,13 +85,18 @@ fn plan(peer: &Peer, reflexive: &Reflexive, round: u32) -> (Duration, &'static [
 }
 
 /// Takes the steps that are due for a member.
-pub(super) fn handle_timeout(transport: &mut Transport, reflexive: &Reflexive, host: HostId, now: Instant) {
+pub(super) fn handle_timeout(
+    transport: &mut GossipTransport,
+    reflexive: &ReflexiveAddresses,
+    host: HostId,
+    now: Instant,
+) {
     let pause_factor = pause_factor(transport);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     let is_check_due = peer.indirect.search.next_check.take_if(|at| *at <= now).is_some();
     let check = peer.indirect.search.answering.filter(|_| is_check_due);
     if peer.indirect.search.next_step.is_some_and(|at| at <= now) {
-        let Search { round, step, .. } = peer.indirect.search;
+        let DirectPathSearch { round, step, .. } = peer.indirect.search;
         let (_, steps) = plan(peer, reflexive, round);
         let (next, pause) = if step + 1 < steps.len() {
             ((round, step + 1), STEP.max(peer.rtt.unwrap_or_default()))
@@ -109,8 +115,8 @@ pub(super) fn handle_timeout(transport: &mut Transport, reflexive: &Reflexive, h
 
 /// Does as a member asks. The caller has removed the addresses that must not be used.
 pub(super) fn handle_punch(
-    transport: &mut Transport,
-    reflexive: &Reflexive,
+    transport: &mut GossipTransport,
+    reflexive: &ReflexiveAddresses,
     host: HostId,
     (ttl, endpoints): (u8, Vec<SocketAddr>),
     now: Instant,
@@ -135,7 +141,7 @@ pub(super) fn handle_punch(
 }
 
 /// Probes every known address of a member. Only IPv4 has the routers that low TTLs are for.
-fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
+fn punch(transport: &mut GossipTransport, host: HostId, ttl: u8, now: Instant) {
     let Some(peer) = transport.peers.get(&host) else { return };
     let mut addresses = peer.candidates();
     addresses.extend(&peer.indirect.search.called_at);
@@ -146,20 +152,25 @@ fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
     }
 }
 
-fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: Instant) {
+fn probe(transport: &mut GossipTransport, host: HostId, to: SocketAddr, ttl: u8, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.add_probe(CandidateProbe { nonce, path: Path::Direct(to), sent: now, goal: Aim::Return });
+    peer.indirect.add_probe(CandidateProbe {
+        nonce,
+        path: DatagramPath::Direct(to),
+        sent: now,
+        goal: ProbeGoal::Return,
+    });
     transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
 }
 
 /// Tests the direct path, after something came directly from a member that is reached by an indirect path.
-pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
+pub(super) fn handle_direct_datagram(transport: &mut GossipTransport, host: HostId, from: SocketAddr, now: Instant) {
     let should_probe = |peer: &Peer| {
         peer.indirect.in_use.is_some()
             && !is_in_cooldown(peer, now)
             && peer.indirect.search.next_check.is_none()
-            && !peer.indirect.is_trying(Path::Direct(from), STEP / 2, now)
+            && !peer.indirect.is_trying(DatagramPath::Direct(from), STEP / 2, now)
     };
     if transport.peers.get(&host).is_some_and(should_probe) {
         probe(transport, host, from, 0, now);
@@ -168,7 +179,7 @@ pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, fr
 
 /// Counts an answer from a direct address. Returns whether the indirect path has ended.
 pub(super) fn handle_direct_answer(
-    transport: &mut Transport,
+    transport: &mut GossipTransport,
     host: HostId,
     from: SocketAddr,
     round_trip: Duration,

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use rand_core::RngCore as _;
 
-use super::transport::Transport;
+use super::transport::GossipTransport;
 use super::view::{DownReason, MemberState};
 
 /// How many other members are retried for each one that comes back.
@@ -27,18 +27,18 @@ pub(super) const GAP: Duration = Duration::from_secs(15);
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Goes through the members that are down, a few at a time.
-pub(super) struct Reunion {
+pub(super) struct Reconnector {
     /// The member that was tried last because another came back.
     last_retried: Option<HostId>,
 }
 
-impl Reunion {
+impl Reconnector {
     pub(super) fn new(own: HostId) -> Self {
         Self { last_retried: Some(own) }
     }
 
     /// Retries a few other members that are down, now that one is back.
-    pub(super) fn retry_others(&mut self, transport: &mut Transport, now: Instant) {
+    pub(super) fn retry_others(&mut self, transport: &mut GossipTransport, now: Instant) {
         let is_due = |at: Option<Instant>| at.is_none_or(|at| now.saturating_duration_since(at) >= GAP);
         let others: Vec<HostId> = transport
             .peers

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 
 use super::outbox::Outbox;
-use super::peers::Peers;
+use super::peers::GossipPeers;
 use super::saved::{SavedReflexive, before};
 use super::view::{GossipEvent, MemberState};
 use crate::rib::Rib;
@@ -41,7 +41,7 @@ pub enum ReflexiveUse {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Report {
+struct AddressReport {
     host: HostId,
     address: SocketAddr,
     at: Instant,
@@ -49,25 +49,25 @@ struct Report {
 
 /// The members' reports, and the conclusions drawn from them.
 #[derive(Debug, Default)]
-pub(super) struct Reflexive {
+pub(super) struct ReflexiveAddresses {
     mode: ReflexiveUse,
     /// This host's own addresses.
     local: BTreeSet<IpAddr>,
     /// Newest last.
-    reports: VecDeque<Report>,
-    outside: Outside,
+    reports: VecDeque<AddressReport>,
+    outside: ExternalView,
     next_change: Option<Instant>,
 }
 
 /// The conclusions drawn from the reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Outside {
+struct ExternalView {
     /// At most one address per family.
     endpoints: Vec<SocketAddr>,
     behind_nat: bool,
 }
 
-impl Reflexive {
+impl ReflexiveAddresses {
     pub(super) fn save(&self, now: Instant) -> SavedReflexive {
         SavedReflexive {
             publishes: self.mode == ReflexiveUse::Publish,
@@ -83,13 +83,16 @@ impl Reflexive {
     }
 
     pub(super) fn load(saved: &SavedReflexive, now: Instant) -> Self {
-        let report =
-            |&(host, address, age): &(HostId, SocketAddr, Duration)| Report { host, address, at: before(now, age) };
+        let report = |&(host, address, age): &(HostId, SocketAddr, Duration)| AddressReport {
+            host,
+            address,
+            at: before(now, age),
+        };
         Self {
             mode: if saved.publishes { ReflexiveUse::Publish } else { ReflexiveUse::Ignore },
             local: saved.local.clone(),
             reports: saved.reports.iter().take(MAX_REPORTS).map(report).collect(),
-            outside: Outside {
+            outside: ExternalView {
                 endpoints: saved.endpoints.iter().take(2).copied().collect(),
                 behind_nat: saved.behind_nat,
             },
@@ -131,7 +134,7 @@ impl Reflexive {
             let least = self.reports.iter().position(|report| self.is_own(report.address, own)).unwrap_or(0);
             self.reports.remove(least);
         }
-        self.reports.push_back(Report { host, address, at: now });
+        self.reports.push_back(AddressReport { host, address, at: now });
     }
 
     pub(super) fn forget(&mut self, host: HostId) {
@@ -139,14 +142,15 @@ impl Reflexive {
     }
 
     /// Draws conclusions from the reports of members that are present. If none of them has reported, nothing changes.
-    fn judge(&self, own: &[SocketAddr], is_there: impl Fn(HostId) -> bool) -> Outside {
+    fn judge(&self, own: &[SocketAddr], is_there: impl Fn(HostId) -> bool) -> ExternalView {
         if !self.reports.iter().any(|report| is_there(report.host)) {
             return self.outside.clone();
         }
-        let mut outside = Outside::default();
+        let mut outside = ExternalView::default();
         for ipv4 in [true, false] {
-            let is_foreign = |report: &&Report| report.address.is_ipv4() == ipv4 && !self.is_own(report.address, own);
-            let (there, gone): (Vec<&Report>, Vec<&Report>) =
+            let is_foreign =
+                |report: &&AddressReport| report.address.is_ipv4() == ipv4 && !self.is_own(report.address, own);
+            let (there, gone): (Vec<&AddressReport>, Vec<&AddressReport>) =
                 self.reports.iter().filter(is_foreign).partition(|report| is_there(report.host));
             // Members in our own network cannot overrule the only outside member, which may be back soon.
             let foreign = if there.is_empty() { gone } else { there };
@@ -170,7 +174,7 @@ impl Reflexive {
             return false;
         }
         let before = std::mem::replace(self, Self { local, mode, ..Self::default() });
-        before.outside != Outside::default()
+        before.outside != ExternalView::default()
     }
 
     /// Accepts a member's report, unless the address is useless to others or inside the overlay.
@@ -186,7 +190,13 @@ impl Reflexive {
     }
 
     /// Re-evaluates the reports. Returns whether the HOST record changes.
-    pub(super) fn update(&mut self, peers: &Peers, outbox: &mut Outbox, own: &[SocketAddr], now: Instant) -> bool {
+    pub(super) fn update(
+        &mut self,
+        peers: &GossipPeers,
+        outbox: &mut Outbox,
+        own: &[SocketAddr],
+        now: Instant,
+    ) -> bool {
         if self.mode == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
             return false;
         }
@@ -236,8 +246,8 @@ mod tests {
         [OWN.parse().expect("an address")]
     }
 
-    fn judged(reports: &[(u8, &str)]) -> Outside {
-        let mut reflexive = Reflexive::default();
+    fn judged(reports: &[(u8, &str)]) -> ExternalView {
+        let mut reflexive = ReflexiveAddresses::default();
         let (own, now) = (own(), Instant::now());
         for (host, address) in reports {
             reflexive.report(HostId([*host; 16]), address.parse().expect("an address"), &own, now);
@@ -262,7 +272,7 @@ mod tests {
 
     #[test]
     fn own_address_is_no_nat() {
-        assert_eq!(judged(&[(1, OWN), (2, OWN)]), Outside::default());
+        assert_eq!(judged(&[(1, OWN), (2, OWN)]), ExternalView::default());
     }
 
     #[test]
@@ -292,13 +302,13 @@ mod tests {
 
     #[test]
     fn only_member_outside_is_believed_while_it_is_gone_too() {
-        let mut reflexive = Reflexive::default();
+        let mut reflexive = ReflexiveAddresses::default();
         let (own, now, outside) = (own(), Instant::now(), "203.0.113.5:51821".parse().expect("an address"));
         for (host, address) in [(1, outside), (2, own[0])] {
             reflexive.report(HostId([host; 16]), address, &own, now);
         }
         let judged = reflexive.judge(&own, |host| host == HostId([2; 16]));
-        assert_eq!(judged, Outside { endpoints: vec![outside], behind_nat: true });
+        assert_eq!(judged, ExternalView { endpoints: vec![outside], behind_nat: true });
         // A report from a member that is present takes precedence.
         let other = "198.51.100.5:51821".parse().expect("an address");
         reflexive.report(HostId([3; 16]), other, &own, now);
@@ -308,7 +318,7 @@ mod tests {
     #[test]
     fn another_port_for_each_member_is_a_nat_without_an_address() {
         let found = judged(&[(1, "203.0.113.5:1025"), (2, "203.0.113.5:1026"), (3, "203.0.113.5:1027")]);
-        assert_eq!(found, Outside { endpoints: Vec::new(), behind_nat: true });
+        assert_eq!(found, ExternalView { endpoints: Vec::new(), behind_nat: true });
     }
 
     #[test]
@@ -319,7 +329,7 @@ mod tests {
 
     #[test]
     fn reports_are_bounded_and_the_oldest_go_first() {
-        let mut reflexive = Reflexive::default();
+        let mut reflexive = ReflexiveAddresses::default();
         let (own, now) = (own(), Instant::now());
         for host in 0..=255 {
             reflexive.report(HostId([host; 16]), own[0], &own, now);

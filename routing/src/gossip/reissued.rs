@@ -9,14 +9,19 @@ use overlay_wire::membership::certificate::decode_certificate_body;
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
 
 use super::issuers;
-use super::peers::Peers;
-use super::store::Store;
-use super::transport::Transport;
+use super::peers::GossipPeers;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
 use super::validation::MAX_REISSUED_SHARDS;
 
 /// Asks an issuer to change a member's grants. Returns `false` if no suitable issuer is reachable. Each `attempt` goes
 /// to the next issuer.
-pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request: Regrant, attempt: usize) -> bool {
+pub(super) fn request_regrant(
+    transport: &mut GossipTransport,
+    store: &RecordStore,
+    request: Regrant,
+    attempt: usize,
+) -> bool {
     let is_up = |host: &HostId| transport.peers.get(host).is_some_and(|peer| peer.state.is_reachable());
     let issuers: Vec<HostId> =
         issuers::other_issuers(&transport.peers, store).map(|(host, _)| host).filter(is_up).collect();
@@ -26,7 +31,7 @@ pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request:
 }
 
 /// The record to use for a reissued certificate: the subject's existing one, or else a free one, or else the oldest.
-pub(super) fn key_for(store: &Store, owner: HostId, certificate: &SignedCertificate) -> RecordKey {
+pub(super) fn key_for(store: &RecordStore, owner: HostId, certificate: &SignedCertificate) -> RecordKey {
     let has_same_subject = |record: &Record| {
         let decoded = decode_certificate_body(&record.body);
         decoded.is_ok_and(|decoded| decoded.certificate.identity == certificate.certificate.identity)
@@ -40,7 +45,7 @@ pub(super) fn key_for(store: &Store, owner: HostId, certificate: &SignedCertific
 }
 
 /// The REISSUED records of this host and of all issuers.
-pub(super) fn stored_keys(peers: &Peers, store: &Store, own: HostId) -> Vec<RecordKey> {
+pub(super) fn stored_keys(peers: &GossipPeers, store: &RecordStore, own: HostId) -> Vec<RecordKey> {
     let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER)).map(|peer| peer.host);
     let records = issuers.chain([own]).flat_map(|owner| store.of_kind(owner, RecordKind::REISSUED));
     records.map(|record| record.key).collect()

@@ -12,10 +12,10 @@ use overlay_wire::relay::StreamId;
 
 use super::indirect_state::IndirectPath;
 use super::peer::Peer;
-use super::peers::Peers;
+use super::peers::GossipPeers;
 use super::reflexive::is_private;
 use super::view::MemberState;
-use crate::relay::{Hop, Neighbour};
+use crate::relay::{RelayHop, RelayNeighbour};
 
 /// A listener is called once it has lacked a direct path for this long.
 const CALL_AFTER: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub struct StreamTarget {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Relaying {
+pub(super) struct RelayState {
     pub(super) settings: RelaySettings,
     /// This host's feature bits.
     pub(super) features: u64,
@@ -65,13 +65,13 @@ pub(super) struct Relaying {
 
 impl Peer {
     /// The path to it without a relay, if it has answered there.
-    pub(super) fn hop(&self) -> Option<Hop> {
+    pub(super) fn hop(&self) -> Option<RelayHop> {
         let (to, source) = match self.indirect.current() {
             Some(IndirectPath::Stream(stream)) => (stream.address(), None),
             Some(IndirectPath::Relay(_)) => return None,
             None => (self.validated_source?, self.source),
         };
-        Some(Hop { to, source, tag: self.pair.as_ref()?.send_tag() })
+        Some(RelayHop { to, source, tag: self.pair.as_ref()?.send_tag() })
     }
 
     fn lacks_direct_path(&self, now: Instant) -> bool {
@@ -80,7 +80,7 @@ impl Peer {
     }
 }
 
-impl Relaying {
+impl RelayState {
     pub(super) fn has(&self, feature: u64) -> bool {
         self.features & feature != 0
     }
@@ -101,9 +101,9 @@ impl Relaying {
             && self.is_labelled(peer.authority.certificate())
     }
 
-    pub(super) fn neighbour(&self, peer: &Peer) -> Neighbour {
+    pub(super) fn neighbour(&self, peer: &Peer) -> RelayNeighbour {
         let answering = peer.indirect.search.answering.map(|(address, ..)| address);
-        Neighbour {
+        RelayNeighbour {
             host: peer.host,
             hop: peer.hop().filter(|_| peer.features & FEATURE_USES_RELAYS != 0),
             next_address: answering.or(peer.indirect.stream.map(StreamId::address)),
@@ -111,7 +111,7 @@ impl Relaying {
     }
 
     /// Chooses the home relays again, and returns the body of the REACH record.
-    pub(super) fn refresh(&mut self, peers: &Peers, is_behind_nat: bool) -> ReachBody {
+    pub(super) fn refresh(&mut self, peers: &GossipPeers, is_behind_nat: bool) -> ReachBody {
         let (mut is_relayed, mut indirect_count, mut misses_some) = (false, 0, false);
         for peer in peers.values() {
             is_relayed |= matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
@@ -137,7 +137,7 @@ impl Relaying {
     }
 
     /// The streams that are needed now. All hosts take listeners in the same order, so that two without UDP have a relay in common.
-    pub(super) fn needed_streams(&self, peers: &Peers, now: Instant) -> Vec<StreamTarget> {
+    pub(super) fn needed_streams(&self, peers: &GossipPeers, now: Instant) -> Vec<StreamTarget> {
         let (mut needed, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
         if !self.has(FEATURE_INDIRECT_PATHS) {
             return needed;

@@ -17,7 +17,7 @@ const MARKER: &str = "overlay.more";
 const PART_BYTES: usize = 480;
 
 /// Remainders by hash and part. A remainder is lines of text; labels and tags have no control characters.
-pub(super) type Remainders = BTreeMap<(u64, u8), Vec<u8>>;
+pub(super) type RemainderParts = BTreeMap<(u64, u8), Vec<u8>>;
 
 /// The remainders of one kind of entry.
 pub(super) struct RemainderTable<const KIND: u16>;
@@ -41,7 +41,7 @@ impl<const KIND: u16> Table for RemainderTable<KIND> {
 pub(super) fn shorten_labels<'a>(
     labels: &'a Labels,
     first: &BTreeSet<String>,
-    remainders: &mut Remainders,
+    remainders: &mut RemainderParts,
 ) -> Cow<'a, Labels> {
     if fits_record(labels) && !labels.contains_key(MARKER) {
         return Cow::Borrowed(labels);
@@ -65,7 +65,7 @@ pub(super) fn shorten_labels<'a>(
 }
 
 /// All labels of a container; `None` while their remainder is missing.
-pub(super) fn whole_labels(mut labels: Labels, remainders: &Remainders) -> Option<Labels> {
+pub(super) fn whole_labels(mut labels: Labels, remainders: &RemainderParts) -> Option<Labels> {
     let Some(marker) = labels.remove(MARKER) else { return Some(labels) };
     labels.extend(pairs(&lines(remainders, &marker)?));
     check_labels(&labels).is_ok().then_some(labels)
@@ -77,7 +77,7 @@ pub(super) fn are_shortened(labels: &Labels) -> bool {
 }
 
 /// An instance with the first tags and the metadata that fit a record.
-pub(super) fn shorten_instance(instance: &Instance, remainders: &mut Remainders) -> Instance {
+pub(super) fn shorten_instance(instance: &Instance, remainders: &mut RemainderParts) -> Instance {
     if instance.fits_record() && !instance.meta.contains_key(MARKER) {
         return instance.clone();
     }
@@ -108,7 +108,7 @@ pub(super) fn shorten_instance(instance: &Instance, remainders: &mut Remainders)
 }
 
 /// An instance with all its tags and metadata. While their remainder is missing it has those of its record, and still gets clients.
-pub(super) fn whole_instance(mut instance: Instance, remainders: &Remainders) -> Instance {
+pub(super) fn whole_instance(mut instance: Instance, remainders: &RemainderParts) -> Instance {
     let Some(marker) = instance.meta.remove(MARKER) else { return instance };
     let whole = || {
         let lines = lines(remainders, &marker)?;
@@ -131,14 +131,14 @@ fn hash(text: &[u8]) -> u64 {
 }
 
 /// Adds a remainder, and returns the value of its marker.
-fn insert(remainders: &mut Remainders, lines: &[&str]) -> String {
+fn insert(remainders: &mut RemainderParts, lines: &[&str]) -> String {
     let text = lines.join("\n").into_bytes();
     let hash = hash(&text);
     remainders.extend((0..=u8::MAX).zip(text.chunks(PART_BYTES)).map(|(at, part)| ((hash, at), part.to_vec())));
     marker(hash)
 }
 
-fn lines(remainders: &Remainders, marker: &str) -> Option<Vec<String>> {
+fn lines(remainders: &RemainderParts, marker: &str) -> Option<Vec<String>> {
     let expected_hash = u64::from_str_radix(marker, 16).ok()?;
     let text: Vec<u8> =
         remainders.range((expected_hash, 0)..=(expected_hash, u8::MAX)).flat_map(|(_, part)| part).copied().collect();

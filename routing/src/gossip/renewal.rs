@@ -10,15 +10,15 @@ use rand_core::RngCore as _;
 
 use super::issuers::{IssuerRole, REQUEST_PAUSE};
 use super::outbox::Outbox;
-use super::sources::Sources;
-use super::store::Store;
-use super::transport::Transport;
-use super::trust::Trust;
+use super::sources::TableSources;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
+use super::trust::TrustState;
 use super::view::{CertificateStatus, GossipEvent};
 
 /// The progress of this host's renewal.
 #[derive(Debug, Default)]
-pub(super) struct Renewal {
+pub(super) struct CertificateRenewal {
     /// Whether it was requested manually.
     forced: bool,
     nonce: Option<u64>,
@@ -30,7 +30,7 @@ pub(super) struct Renewal {
     early: Option<SignedCertificate>,
 }
 
-impl Renewal {
+impl CertificateRenewal {
     /// A renewal that is due immediately.
     pub(super) fn forced() -> Self {
         Self { forced: true, ..Self::default() }
@@ -39,8 +39,8 @@ impl Renewal {
     /// Asks the next issuer if a request is due. Returns a certificate received earlier once it becomes valid.
     pub(super) fn tick(
         &mut self,
-        transport: &mut Transport,
-        trust: &Trust,
+        transport: &mut GossipTransport,
+        trust: &TrustState,
         issuer_role: &IssuerRole,
         now: Instant,
     ) -> Option<SignedCertificate> {
@@ -97,13 +97,13 @@ impl Renewal {
     /// and already valid. After any other answer, the next issuer is asked.
     pub(super) fn handle_certificate(
         &mut self,
-        sources: Sources<'_>,
+        sources: TableSources<'_>,
         outbox: &mut Outbox,
         nonce: u64,
         certificate: SignedCertificate,
         now: Instant,
     ) -> Option<SignedCertificate> {
-        let Sources { store, trust, .. } = sources;
+        let TableSources { store, trust, .. } = sources;
         let held = trust.certificate()?;
         let has_begun = trust.has_begun(&certificate, now);
         let ends_later = certificate.certificate.not_after >= held.certificate.not_after;
@@ -134,7 +134,7 @@ impl Renewal {
 }
 
 /// Whether an authority has named a successor. If so, its signatures are valid only until it is retired.
-fn has_successor(store: &Store, ca: CaId) -> bool {
+fn has_successor(store: &RecordStore, ca: CaId) -> bool {
     let key = RecordKey { owner: ca.as_owner(), kind: RecordKind::AUTHORITY, shard: KEYS_SHARD };
     let contents = store.get(&key).and_then(|record| AuthorityBody::decode(&record.body).ok());
     matches!(contents, Some(AuthorityBody::Keys { successor: Some(_), .. }))

@@ -18,11 +18,11 @@ use rand_core::{RngCore as _, SeedableRng as _};
 use x25519_dalek::StaticSecret;
 use zeroize::Zeroizing;
 
-use super::box_keys::{BoxKey, Stage};
+use super::box_keys::{BoxKey, ReplacementStage};
 use super::indirect_state::IndirectPath;
-use super::pair::Pair;
+use super::pair::PairChannel;
 use super::peer::Peer;
-use super::transport::Transport;
+use super::transport::GossipTransport;
 use super::view::GossipEvent;
 
 /// The time that a host gets to apply new keys for its workers. Large clusters rebuild their tables in batches.
@@ -36,22 +36,22 @@ impl Peer {
 
     /// Whether it has just replaced its own box key.
     fn is_in_overlap(&self) -> bool {
-        self.pair.as_ref().and_then(Pair::their_former_box).is_some()
+        self.pair.as_ref().and_then(PairChannel::their_former_box).is_some()
     }
 }
 
 /// Whether packets to a member must take WireGuard for now. Two replacements at once make more GRE keys than workers accept.
-pub(super) fn pauses_plain(transport: &Transport, peer: &Peer) -> bool {
+pub(super) fn pauses_plain(transport: &GossipTransport, peer: &Peer) -> bool {
     transport.box_keys.is_replacing() && (peer.sees_new_key_as_restart() || peer.is_in_overlap())
 }
 
 /// The plain status that a member can be relied on to have heard.
-pub(super) fn plain_heard(transport: &Transport, peer: &Peer) -> PlainStatus {
+pub(super) fn plain_heard(transport: &GossipTransport, peer: &Peer) -> PlainStatus {
     if pauses_plain(transport, peer) { PlainStatus::Unknown } else { peer.plain_heard }
 }
 
 /// Makes the next key and accepts it, if the current one is due and the moment is good.
-pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
+pub(super) fn prepare_if_due(transport: &mut GossipTransport, now: Instant) {
     let is_due = transport.relaying.has(FEATURE_KEY_REPLACEMENT) && transport.box_keys.is_due(now);
     if !is_due || (would_lose_packets(transport) && !transport.box_keys.is_overdue(now)) {
         return;
@@ -66,13 +66,13 @@ pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
     for host in members_with(transport, |_| true) {
         transport.change_pair(host, |pair, local, _| pair.set_next(local, Some(&next), host));
     }
-    transport.box_keys.stage = Stage::Preparing { next, until: now + SETTLE };
+    transport.box_keys.stage = ReplacementStage::Preparing { next, until: now + SETTLE };
     transport.outbox.emit(GossipEvent::ChannelsChanged);
 }
 
 /// Whether an older member may be at either end of a hop to a relay, or a member's new GRE key is still being applied. An older
 /// member closes such a hop for a round trip, and nothing that this host sends can prevent that.
-fn would_lose_packets(transport: &Transport) -> bool {
+fn would_lose_packets(transport: &GossipTransport) -> bool {
     let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());
     let is_relayed =
         |peer: &Peer| peer.reach.is_relayed || matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
@@ -83,7 +83,7 @@ fn would_lose_packets(transport: &Transport) -> bool {
 }
 
 /// Sends the new HOST record to the members that do not use its key yet, with a probe whose answer shows that they do.
-pub(super) fn announce(transport: &mut Transport, record: &Record, now: Instant) {
+pub(super) fn announce(transport: &mut GossipTransport, record: &Record, now: Instant) {
     let message = Message::Records(vec![record.clone()]);
     for host in members_with(transport, |pair| pair.has_next() && pair.confirmed().is_none()) {
         let Some(peer) = transport.peers.get(&host).filter(|peer| peer.state.is_reachable()) else { continue };
@@ -96,9 +96,9 @@ pub(super) fn announce(transport: &mut Transport, record: &Record, now: Instant)
 }
 
 /// Seals with the new key for a member from now on, and accepts the former one until `until`.
-pub(super) fn switch(transport: &mut Transport, host: HostId, until: Instant) {
+pub(super) fn switch(transport: &mut GossipTransport, host: HostId, until: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    if peer.pair.as_ref().and_then(Pair::confirmed).is_none() {
+    if peer.pair.as_ref().and_then(PairChannel::confirmed).is_none() {
         // It may not know the new GRE key, so plain packets wait until it has answered a probe.
         peer.plain_heard = PlainStatus::Unknown;
     } else if peer.sees_new_key_as_restart() {
@@ -109,16 +109,16 @@ pub(super) fn switch(transport: &mut Transport, host: HostId, until: Instant) {
 }
 
 /// Gives up a key that was not published, or wipes the former one.
-pub(super) fn end(transport: &mut Transport, now: Instant) {
-    for host in members_with(transport, Pair::has_next) {
+pub(super) fn end(transport: &mut GossipTransport, now: Instant) {
+    for host in members_with(transport, PairChannel::has_next) {
         transport.change_pair(host, |pair, local, _| pair.set_next(local, None, host));
     }
-    transport.box_keys.stage = Stage::Steady;
+    transport.box_keys.stage = ReplacementStage::Steady;
     remove_expired_keys(transport, now);
     transport.outbox.emit(GossipEvent::ChannelsChanged);
 }
 
-pub(super) fn remove_expired_keys(transport: &mut Transport, now: Instant) {
+pub(super) fn remove_expired_keys(transport: &mut GossipTransport, now: Instant) {
     let hosts = members_with(transport, |pair| pair.has_expired_keys(now));
     if !hosts.is_empty() {
         transport.outbox.emit(GossipEvent::ChannelsChanged);
@@ -129,6 +129,6 @@ pub(super) fn remove_expired_keys(transport: &mut Transport, now: Instant) {
 }
 
 /// The members whose channel meets a condition.
-pub(super) fn members_with(transport: &Transport, condition: impl Fn(&Pair) -> bool) -> Vec<HostId> {
+pub(super) fn members_with(transport: &GossipTransport, condition: impl Fn(&PairChannel) -> bool) -> Vec<HostId> {
     transport.peers.values().filter(|peer| peer.pair.as_ref().is_some_and(&condition)).map(|peer| peer.host).collect()
 }

@@ -20,19 +20,19 @@ use overlay_wire::definition::message::{DefinitionMessage, MAX_REQUESTS, Reply, 
 use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 
-pub use self::delivery::Delivery;
-use self::delivery::{Deliveries, PendingAcks};
+pub use self::delivery::DeliveryOutcome;
+use self::delivery::{DeliveryTracker, PendingAcks};
 use self::lock::WriteLock;
-use self::puller::Puller;
-use self::server::{Holdings, Server};
+use self::puller::PullScheduler;
+use self::server::{PullServer, ServedState};
 use self::trials::TrialClock;
 use super::limiter::{Bucket, Rate};
 use super::local::LocalHost;
 use super::peer::Peer;
-use super::transport::Transport;
-use super::trust::Trust;
+use super::transport::GossipTransport;
+use super::trust::TrustState;
 use super::view::MemberState;
-use crate::definitions::{Editor, Replica};
+use crate::definitions::{DefinitionEditor, DefinitionReplica};
 
 /// The number of members that hear of a change at once, or that are consulted before one.
 const FAN_OUT: usize = 3;
@@ -45,7 +45,7 @@ pub(super) const COMPACTION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The definitions that this host also publishes in the records of older releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mirror {
+pub enum MirrorScope {
     /// None, because no member needs them or this host lacks the permission.
     Nothing,
     /// Those that were written on this host.
@@ -56,46 +56,46 @@ pub enum Mirror {
 
 /// The budget that a received datagram counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Budget {
+pub(super) enum DatagramBudget {
     /// The member's budget for all gossip.
     Gossip,
     /// The transfer's own limits, so that a large transfer never displaces probes.
     Transfer,
 }
 
-pub(super) struct Replication {
-    pub(super) replica: Replica,
-    pub(super) editor: Editor,
-    pub(super) deliveries: Deliveries,
+pub(super) struct DefinitionReplicator {
+    pub(super) replica: DefinitionReplica,
+    pub(super) editor: DefinitionEditor,
+    pub(super) deliveries: DeliveryTracker,
     pub(super) acks: PendingAcks,
     pub(super) lock: WriteLock,
-    pub(super) puller: Puller,
+    pub(super) puller: PullScheduler,
     pub(super) trials: TrialClock,
-    server: Server,
+    server: PullServer,
     greetings: Bucket,
     started: Instant,
     /// The next look at the number of removals.
     pub(super) compact_at: Instant,
-    pub(super) mirror: Mirror,
+    pub(super) mirror: MirrorScope,
     /// The generation that the last event reported.
     announced: u64,
 }
 
-impl Replication {
+impl DefinitionReplicator {
     pub(super) fn new(local: Arc<LocalHost>, now: Instant) -> Self {
         Self {
-            replica: Replica::default(),
-            editor: Editor::default(),
-            deliveries: Deliveries::default(),
+            replica: DefinitionReplica::default(),
+            editor: DefinitionEditor::default(),
+            deliveries: DeliveryTracker::default(),
             acks: PendingAcks::default(),
             lock: WriteLock::default(),
-            puller: Puller::new(local),
+            puller: PullScheduler::new(local),
             trials: TrialClock::default(),
-            server: Server::new(now),
+            server: PullServer::new(now),
             greetings: Bucket::full(GREETING_RATE, now),
             started: now,
             compact_at: now + COMPACTION_INTERVAL,
-            mirror: Mirror::Nothing,
+            mirror: MirrorScope::Nothing,
             announced: 0,
         }
     }
@@ -103,12 +103,12 @@ impl Replication {
     /// Handles a member's message. [`Self::advance`] must follow.
     pub(super) fn handle_message(
         &mut self,
-        transport: &mut Transport,
-        trust: &Trust,
+        transport: &mut GossipTransport,
+        trust: &TrustState,
         host: HostId,
         message: DefinitionMessage,
         now: Instant,
-    ) -> Budget {
+    ) -> DatagramBudget {
         match message {
             DefinitionMessage::Offer(digest, reply) => {
                 if reply == Reply::Offer && digest != self.replica.index().digest(Subtree::ROOT) {
@@ -118,7 +118,7 @@ impl Replication {
             }
             DefinitionMessage::Receipt(number, ack) => self.deliveries.handle_ack(host, number, ack),
             DefinitionMessage::Requests(nonce, requests) => {
-                let served = Holdings { index: self.replica.index(), trials: &self.trials };
+                let served = ServedState { index: self.replica.index(), trials: &self.trials };
                 return self.server.respond(transport, served, host, nonce, &requests, now);
             }
             DefinitionMessage::Responses(nonce, responses) => {
@@ -133,11 +133,11 @@ impl Replication {
             DefinitionMessage::Granted(nonce) => self.lock.handle_granted(transport, host, nonce),
             DefinitionMessage::Unlock(nonce) => self.lock.handle_unlock(transport, host, nonce),
         }
-        Budget::Gossip
+        DatagramBudget::Gossip
     }
 
     /// Does all that is due. Returns whether the definitions have changed since the last call.
-    pub(super) fn advance(&mut self, transport: &mut Transport, now: Instant) -> bool {
+    pub(super) fn advance(&mut self, transport: &mut GossipTransport, now: Instant) -> bool {
         if self.lock.is_due(now) {
             let arbiter = self.arbiter(transport, now);
             self.lock.renew(transport, arbiter, now);
@@ -178,7 +178,7 @@ impl Replication {
     }
 
     /// Compares with one member. A cluster without definitions sends nothing.
-    pub(super) fn tick(&mut self, transport: &mut Transport) {
+    pub(super) fn tick(&mut self, transport: &mut GossipTransport) {
         self.offer_to_some(transport, 1, Reply::Offer);
 
         if self.trials.estimates().next().is_some() {
@@ -189,14 +189,14 @@ impl Replication {
     }
 
     /// Compares with a member that has come up.
-    pub(super) fn greet(&mut self, transport: &mut Transport, host: HostId, now: Instant) {
+    pub(super) fn greet(&mut self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         if transport.peers.get(&host).is_some_and(takes_part) && self.greetings.take(GREETING_RATE, 1, now) {
             offer(transport, &self.replica, host, Reply::Offer);
             self.ask_about_estimates(transport, host);
         }
     }
 
-    fn ask_about_estimates(&self, transport: &mut Transport, host: HostId) {
+    fn ask_about_estimates(&self, transport: &mut GossipTransport, host: HostId) {
         let requests: Vec<Request> = self.trials.estimates().take(MAX_REQUESTS).map(Request::Trial).collect();
         if !requests.is_empty() && transport.peers.get(&host).is_some_and(supports_trial_timers) {
             send(transport, host, DefinitionMessage::Requests(0, requests));
@@ -221,12 +221,12 @@ impl Replication {
     }
 
     /// Returns the reachable members that may change definitions, by id.
-    pub(super) fn other_authors(&self, transport: &Transport) -> impl Iterator<Item = HostId> {
+    pub(super) fn other_authors(&self, transport: &GossipTransport) -> impl Iterator<Item = HostId> {
         self.replica.signers().0.keys().copied().filter(|host| transport.peers.get(host).is_some_and(takes_part))
     }
 
     /// Returns the host that grants the write lock, or `None` while it is too early to tell.
-    fn arbiter(&self, transport: &Transport, now: Instant) -> Option<HostId> {
+    fn arbiter(&self, transport: &GossipTransport, now: Instant) -> Option<HostId> {
         let is_starting = now < self.started + FIRST_CONTACT_TIME;
         if is_starting && transport.peers.values().any(|peer| peer.state == MemberState::New) {
             return None;
@@ -236,13 +236,13 @@ impl Replication {
 
     /// Pulls from the arbiter and some others, so that a change starts from the newest versions. Members without the right are
     /// asked too, because they may have what a lone author has forgotten.
-    fn consult_members(&mut self, transport: &mut Transport) {
+    fn consult_members(&mut self, transport: &mut GossipTransport) {
         let mut members: Vec<HostId> = self.other_authors(transport).take(FAN_OUT).collect();
         members.extend(random_members(transport, FAN_OUT - members.len()));
         self.puller.consult(members);
     }
 
-    fn offer_to_some(&self, transport: &mut Transport, count: usize, reply: Reply) {
+    fn offer_to_some(&self, transport: &mut GossipTransport, count: usize, reply: Reply) {
         if !self.replica.index().is_empty() {
             for host in random_members(transport, count) {
                 offer(transport, &self.replica, host, reply);
@@ -266,16 +266,16 @@ fn supports_trial_timers(peer: &Peer) -> bool {
     peer.features & FEATURE_TRIALS != 0
 }
 
-fn random_members(transport: &mut Transport, count: usize) -> Vec<HostId> {
+fn random_members(transport: &mut GossipTransport, count: usize) -> Vec<HostId> {
     // Draw more than needed, because some may run an older release.
     let sample = transport.random_reachable(4 * count, transport.host());
     sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
 }
 
-fn offer(transport: &mut Transport, replica: &Replica, host: HostId, reply: Reply) {
+fn offer(transport: &mut GossipTransport, replica: &DefinitionReplica, host: HostId, reply: Reply) {
     send(transport, host, DefinitionMessage::Offer(replica.index().digest(Subtree::ROOT), reply));
 }
 
-fn send(transport: &mut Transport, host: HostId, message: DefinitionMessage) {
+fn send(transport: &mut GossipTransport, host: HostId, message: DefinitionMessage) {
     transport.send(host, &Message::Definitions(message));
 }

@@ -33,14 +33,14 @@ pub struct SavedGossip {
     pub(super) sequence: u64,
     pub(super) introduce_counter: u64,
     /// Records as on the wire, one after another.
-    pub(super) records: Blob,
+    pub(super) records: Base64Blob,
     /// The final decisions about trust, in the same form.
     #[serde(default)]
-    pub(super) decisions: Blob,
+    pub(super) decisions: Base64Blob,
     pub(super) documents: Vec<SavedDocument>,
     /// The definitions, if they are newer than their file and than those sent before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) definitions: Option<Blob>,
+    pub(super) definitions: Option<Base64Blob>,
     pub(super) members: Vec<SavedMember>,
     pub(super) reflexive: SavedReflexive,
     pub(super) shares_on_request: bool,
@@ -75,7 +75,7 @@ pub(super) struct SavedDocument {
     pub(super) owner: HostId,
     pub(super) kind: u16,
     pub(super) first: u16,
-    pub(super) bodies: Vec<Blob>,
+    pub(super) bodies: Vec<Base64Blob>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -154,20 +154,20 @@ pub(super) struct SavedNode {
     pub(super) host: HostId,
     pub(super) newest: u64,
     /// Each address with its record's version and body.
-    pub(super) pods: Vec<(IpAddr, Option<u64>, Blob)>,
+    pub(super) pods: Vec<(IpAddr, Option<u64>, Base64Blob)>,
 }
 
 /// Bytes, written as base64.
 #[derive(Default)]
-pub(super) struct Blob(pub(super) Vec<u8>);
+pub(super) struct Base64Blob(pub(super) Vec<u8>);
 
-impl Serialize for Blob {
+impl Serialize for Base64Blob {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&STANDARD.encode(&self.0))
     }
 }
 
-impl<'de> Deserialize<'de> for Blob {
+impl<'de> Deserialize<'de> for Base64Blob {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
     }

@@ -13,11 +13,11 @@ use overlay_wire::gossip::{DefinitionsBody, Record, RecordKey, RecordKind, Servi
 use overlay_wire::membership::Rights;
 use overlay_wire::service::Instance;
 
-use super::peers::Peers;
-use super::remainders::{MoreTags, Remainders, whole_instance};
-use super::sources::Sources;
-use super::trust::Trust;
-use crate::ownership::Owner;
+use super::peers::GossipPeers;
+use super::remainders::{MoreTags, RemainderParts, whole_instance};
+use super::sources::TableSources;
+use super::trust::TrustState;
+use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
 
 /// The certificate label that lists the services a host may run. Names are comma-separated, and a trailing `*` matches
@@ -54,7 +54,11 @@ struct CachedServices {
 impl ReceivedServices {
     /// Reads a member's records on top of what it published earlier. If two describe the same thing, the newer one
     /// wins.
-    fn read<'r>(records: impl Iterator<Item = &'r Record>, remainders: &Remainders, earlier: Option<&Self>) -> Self {
+    fn read<'r>(
+        records: impl Iterator<Item = &'r Record>,
+        remainders: &RemainderParts,
+        earlier: Option<&Self>,
+    ) -> Self {
         let mut read = earlier.cloned().unwrap_or_default();
         let before = std::mem::take(&mut read.instances).into_iter();
         let mut instances: BTreeMap<String, Instance> =
@@ -104,8 +108,8 @@ fn is_granted(patterns: Option<&str>, service: &str) -> bool {
 
 impl ServiceCache {
     /// The instances and definitions that each member has published.
-    pub(super) fn read(&mut self, sources: Sources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<ReceivedServices>> {
-        let Sources { peers, store, .. } = sources;
+    pub(super) fn read(&mut self, sources: TableSources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<ReceivedServices>> {
+        let TableSources { peers, store, .. } = sources;
         let mut heard = BTreeMap::new();
         let mut cache = std::mem::take(&mut self.0);
         for peer in peers.values() {
@@ -141,9 +145,14 @@ impl ServiceCache {
 }
 
 /// Removes the instances and definitions that a member has no right to publish.
-fn authorised(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<ReceivedServices>) -> Arc<ReceivedServices> {
+fn authorised(
+    sources: TableSources<'_>,
+    rib: &Rib,
+    host: HostId,
+    read: Arc<ReceivedServices>,
+) -> Arc<ReceivedServices> {
     let is_own = |instance: &Instance| match rib.owner(instance.address) {
-        Some(owner) => owner == Owner::Member(host),
+        Some(owner) => owner == PrefixOwner::Member(host),
         None => instance.external,
     };
     let granted = patterns(sources.trust, sources.peers, host);
@@ -162,7 +171,7 @@ fn authorised(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<ReceivedS
 }
 
 /// The services that a host's certificate lets it run; `None` means all.
-pub(super) fn patterns<'a>(trust: &'a Trust, peers: &'a Peers, host: HostId) -> Option<&'a str> {
+pub(super) fn patterns<'a>(trust: &'a TrustState, peers: &'a GossipPeers, host: HostId) -> Option<&'a str> {
     trust.certificate_of(peers, host)?.certificate.labels.get(SERVICES_LABEL).map(String::as_str)
 }
 

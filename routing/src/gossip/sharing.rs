@@ -10,9 +10,9 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::SignedCertificate;
 
 use super::peer::Peer;
-use super::sources::Sources;
-use super::store::Store;
-use super::view::Sharing;
+use super::sources::TableSources;
+use super::store::RecordStore;
+use super::view::SharingMode;
 
 /// The cluster size at which nodes start sharing labels on request. With a pod starting and one ending every ten seconds on each node,
 /// records would cost every member about 100 kB/s at this size.
@@ -22,8 +22,8 @@ const SMALL_CLUSTER: usize = 24;
 
 /// The current sharing mode, and the data needed to switch it.
 #[derive(Debug, Default)]
-pub(super) struct Sharer {
-    pub(super) current: Sharing,
+pub(super) struct SharingState {
+    pub(super) current: SharingMode,
     /// Whether members or certificates may have changed since the last decision.
     pub(super) is_stale: bool,
     /// The names of this host's containers, as the driver gave them.
@@ -33,34 +33,34 @@ pub(super) struct Sharer {
     pub(super) label_chunks: Vec<IdentitiesBody>,
 }
 
-impl Sharer {
+impl SharingState {
     /// Re-evaluates the mode if it is stale. Returns the previous mode if it has changed.
-    pub(super) fn decide(&mut self, sources: Sources<'_>) -> Option<Sharing> {
+    pub(super) fn decide(&mut self, sources: TableSources<'_>) -> Option<SharingMode> {
         if !std::mem::take(&mut self.is_stale) {
             return None;
         }
-        let Sources { own_host, peers, store, trust, .. } = sources;
-        let least = if self.current == Sharing::Records { LARGE_CLUSTER } else { SMALL_CLUSTER };
+        let TableSources { own_host, peers, store, trust, .. } = sources;
+        let least = if self.current == SharingMode::Records { LARGE_CLUSTER } else { SMALL_CLUSTER };
         let is_able = is_node(trust.certificate()) && own_host.features & FEATURE_LABEL_REQUESTS != 0;
         let next = if is_able && peers.len() + 1 >= least {
             let older = peers.keys().find(|host| has_feature(store, **host) == Some(false));
-            older.map_or(Sharing::OnRequest, |host| Sharing::RecordsFor(*host))
+            older.map_or(SharingMode::OnRequest, |host| SharingMode::RecordsFor(*host))
         } else {
-            Sharing::Records
+            SharingMode::Records
         };
         Some(std::mem::replace(&mut self.current, next)).filter(|before| *before != next)
     }
 }
 
 /// Whether a member has to be asked for the labels of single addresses. A node that merely has no pods answers too.
-pub(super) fn shares_on_request(store: &Store, peer: &Peer) -> bool {
+pub(super) fn shares_on_request(store: &RecordStore, peer: &Peer) -> bool {
     is_node(peer.authority.certificate())
         && store.of_kind(peer.host, RecordKind::IDENTITIES).all(|record| record.is_withdrawal())
         && has_feature(store, peer.host) == Some(true)
 }
 
 /// Whether a member knows label messages; `None` until its HOST record has arrived.
-pub(super) fn has_feature(store: &Store, host: HostId) -> Option<bool> {
+pub(super) fn has_feature(store: &RecordStore, host: HostId) -> Option<bool> {
     store.host_body(host).map(|body| body.features & FEATURE_LABEL_REQUESTS != 0)
 }
 

@@ -13,9 +13,9 @@ use rand_core::RngCore as _;
 use super::TICK;
 use super::limiter::{Bucket, Rate};
 use super::peer::{ANSWER_RATE, DIGEST_RATE};
-use super::store::{Store, bucket_of};
-use super::transport::{Transport, record_messages};
-use super::trust::Trust;
+use super::store::{RecordStore, bucket_of};
+use super::transport::{GossipTransport, record_messages};
+use super::trust::TrustState;
 
 /// Pause between two pushes.
 pub(super) const PUSH_GAP: Duration = Duration::from_millis(200);
@@ -37,7 +37,7 @@ const MAX_WAITING_WANTS: usize = 8 * MAX_REQUESTED_KEYS;
 const MAX_OFFERED: usize = 32;
 
 /// Pushes new records and limits the rate of digest exchanges.
-pub(super) struct Spreader {
+pub(super) struct RecordSpreader {
     /// How many more times each record is pushed.
     pushes: BTreeMap<RecordKey, u32>,
     next_push: Option<Instant>,
@@ -55,7 +55,7 @@ pub(super) struct VersionList {
     pub(super) entries: Vec<VersionEntry>,
 }
 
-impl Spreader {
+impl RecordSpreader {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             pushes: BTreeMap::new(),
@@ -101,7 +101,7 @@ impl Spreader {
     }
 
     /// Sends queued records to a few members.
-    pub(super) fn push_tick(&mut self, transport: &mut Transport, store: &Store, now: Instant) {
+    pub(super) fn push_tick(&mut self, transport: &mut GossipTransport, store: &RecordStore, now: Instant) {
         self.next_push = None;
         let targets = transport.random_reachable(FANOUT, transport.host());
         if targets.is_empty() {
@@ -154,7 +154,7 @@ impl Spreader {
     }
 
     /// Sends the digest to a member that came up, if the rate limit allows.
-    pub(super) fn greet(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+    pub(super) fn greet(&mut self, transport: &mut GossipTransport, store: &RecordStore, host: HostId, now: Instant) {
         if self.greetings.take(GREETING_RATE, 1, now) {
             send_digest(transport, store, host);
         }
@@ -163,8 +163,8 @@ impl Spreader {
     /// Answers a digest that differs from ours with the version lists of the buckets that differ.
     pub(super) fn handle_digest(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         host: HostId,
         theirs: &[u64; DIGEST_BUCKETS],
         now: Instant,
@@ -197,22 +197,22 @@ impl Spreader {
 }
 
 /// Sends the digest to one member.
-pub(super) fn digest_tick(transport: &mut Transport, store: &Store) {
+pub(super) fn digest_tick(transport: &mut GossipTransport, store: &RecordStore) {
     let targets = transport.random_reachable(1, transport.host());
     targets.into_iter().for_each(|target| send_digest(transport, store, target));
 }
 
 /// Starts a comparison of records with a member.
-fn send_digest(transport: &mut Transport, store: &Store, host: HostId) {
+fn send_digest(transport: &mut GossipTransport, store: &RecordStore, host: HostId) {
     let digest = Message::Digest(Box::new(*store.digest()));
     transport.send(host, &digest);
 }
 
 /// Compares a version list: sends what is newer here, asks for what is newer there.
 pub(super) fn handle_versions(
-    transport: &mut Transport,
-    store: &Store,
-    trust: &Trust,
+    transport: &mut GossipTransport,
+    store: &RecordStore,
+    trust: &TrustState,
     host: HostId,
     list: &VersionList,
     now: Instant,
@@ -253,7 +253,13 @@ pub(super) fn handle_versions(
 
 /// Sends the records that a member requests or lacks. A member that has not answered a probe at its current address has
 /// to wait, because a forged source address could otherwise direct sixty kilobytes at a third party.
-pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId, keys: &[RecordKey], now: Instant) {
+pub(super) fn handle_want(
+    transport: &mut GossipTransport,
+    store: &RecordStore,
+    host: HostId,
+    keys: &[RecordKey],
+    now: Instant,
+) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if !peer.is_proven() {
         let is_first = peer.requested.is_empty();
@@ -276,7 +282,7 @@ pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId
 }
 
 /// Sends the records that a member requested before its address was validated.
-pub(super) fn answer_wants(transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+pub(super) fn answer_wants(transport: &mut GossipTransport, store: &RecordStore, host: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
     let requested = std::mem::take(&mut peer.requested);
     handle_want(transport, store, host, &requested, now);

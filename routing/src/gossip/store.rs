@@ -23,7 +23,7 @@ pub(super) const MAX_RECORDS_PER_AUTHORITY: usize = 512;
 
 /// The outcome of merging a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Merge {
+pub(super) enum MergeOutcome {
     /// It is new or newer.
     Stored,
     /// It is there already, or is older, or its owner has too many.
@@ -34,7 +34,7 @@ pub(super) enum Merge {
 
 /// How a record compares with what the store holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Freshness {
+pub(super) enum RecordFreshness {
     Newer,
     Same,
     Older,
@@ -48,7 +48,7 @@ struct Stored {
 
 /// The records, ordered by key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Store {
+pub(super) struct RecordStore {
     records: BTreeMap<RecordKey, Stored>,
     buckets: Box<[u64; DIGEST_BUCKETS]>,
     /// The keys in each bucket, with version and short hash. Members can ask for a single bucket with a small request.
@@ -57,7 +57,7 @@ pub(super) struct Store {
     documents: BTreeMap<(HostId, RecordKind), Vec<Record>>,
 }
 
-impl Default for Store {
+impl Default for RecordStore {
     fn default() -> Self {
         Self {
             records: BTreeMap::new(),
@@ -68,28 +68,28 @@ impl Default for Store {
     }
 }
 
-impl Store {
+impl RecordStore {
     /// Compares before any signature is checked.
-    pub(super) fn freshness(&self, record: &Record) -> Freshness {
-        let Some(held) = self.records.get(&record.key) else { return Freshness::Newer };
+    pub(super) fn freshness(&self, record: &Record) -> RecordFreshness {
+        let Some(held) = self.records.get(&record.key) else { return RecordFreshness::Newer };
         match (record.version, record_hash(record)).cmp(&(held.record.version, held.hash)) {
-            std::cmp::Ordering::Greater => Freshness::Newer,
-            std::cmp::Ordering::Equal => Freshness::Same,
+            std::cmp::Ordering::Greater => RecordFreshness::Newer,
+            std::cmp::Ordering::Equal => RecordFreshness::Same,
             // An equal version with a lesser hash is still worth an alarm.
-            std::cmp::Ordering::Less if record.version == held.record.version => Freshness::Newer,
-            std::cmp::Ordering::Less => Freshness::Older,
+            std::cmp::Ordering::Less if record.version == held.record.version => RecordFreshness::Newer,
+            std::cmp::Ordering::Less => RecordFreshness::Older,
         }
     }
 
     /// Merges a record whose signature was verified.
-    pub(super) fn merge(&mut self, record: Record) -> Merge {
+    pub(super) fn merge(&mut self, record: Record) -> MergeOutcome {
         let key = record.key;
         let hash = record_hash(&record);
         let mut alarm = false;
         if let Some(held) = self.records.get(&key) {
             alarm = held.record.version == record.version && held.record.body != record.body;
             if (record.version, hash) <= (held.record.version, held.hash) {
-                return if alarm { Merge::Equivocation { stored: false } } else { Merge::Ignored };
+                return if alarm { MergeOutcome::Equivocation { stored: false } } else { MergeOutcome::Ignored };
             }
         }
         self.remove(&key);
@@ -104,10 +104,10 @@ impl Store {
         if let Some(greatest) = greatest {
             self.remove(&greatest);
             if greatest == key {
-                return Merge::Ignored;
+                return MergeOutcome::Ignored;
             }
         }
-        if alarm { Merge::Equivocation { stored: true } } else { Merge::Stored }
+        if alarm { MergeOutcome::Equivocation { stored: true } } else { MergeOutcome::Stored }
     }
 
     pub(super) fn get(&self, key: &RecordKey) -> Option<&Record> {
@@ -267,8 +267,8 @@ mod tests {
         })
     }
 
-    fn store(records: &[Record]) -> Store {
-        let mut store = Store::default();
+    fn store(records: &[Record]) -> RecordStore {
+        let mut store = RecordStore::default();
         records.iter().for_each(|record| {
             store.merge(record.clone());
         });
@@ -298,7 +298,7 @@ mod tests {
             b in proptest::collection::vec(record(), 0..60),
             c in proptest::collection::vec(record(), 0..60),
         ) {
-            let join = |x: &Store, y: &Store| store(&x.iter().chain(y.iter()).cloned().collect::<Vec<_>>());
+            let join = |x: &RecordStore, y: &RecordStore| store(&x.iter().chain(y.iter()).cloned().collect::<Vec<_>>());
             let (a, b, c) = (store(&a), store(&b), store(&c));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
         }

@@ -17,7 +17,7 @@ use overlay_wire::gossip::{LabelMessage, Message};
 use super::labels::MAX_RECEIVED;
 use super::peer::ANSWER_RATE;
 use super::saved::SavedSubscriptions;
-use super::transport::Transport;
+use super::transport::GossipTransport;
 
 /// The first and the longest pause before a request or an update is repeated.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
@@ -25,7 +25,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 const QUICK_RETRIES: u32 = 8;
 
 /// A kind of per-address data that members subscribe to, and its messages.
-pub(super) trait Topic {
+pub(super) trait SubscriptionTopic {
     /// Whether this host has data for an address.
     fn has(&self, address: &IpAddr) -> bool;
 
@@ -33,24 +33,31 @@ pub(super) trait Topic {
     fn request(&self, addresses: BTreeSet<IpAddr>) -> Message;
 
     /// Sends as many updates as the member's budget allows; the rest goes with a repetition.
-    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant);
+    fn send_updates(
+        &self,
+        transport: &mut GossipTransport,
+        member: HostId,
+        version: u64,
+        list: &[IpAddr],
+        now: Instant,
+    );
 }
 
 /// The subscribers to this host's addresses, and the unanswered messages.
 #[derive(Debug, Default)]
-pub(super) struct Subscriptions {
+pub(super) struct AddressSubscriptions {
     /// Goes up with every change to this host's addresses.
     version: u64,
     /// Only addresses that exist have subscribers.
     subscribers: BTreeSet<(IpAddr, HostId)>,
-    unanswered: BTreeMap<HostId, Unanswered>,
+    unanswered: BTreeMap<HostId, PendingMessages>,
     /// No repetition is due before this.
     next_retry: Option<Instant>,
 }
 
 /// The requests and updates that one member has yet to answer.
 #[derive(Debug)]
-struct Unanswered {
+struct PendingMessages {
     /// Its addresses that this host has asked for.
     requests: BTreeSet<IpAddr>,
     /// This host's addresses, each with the version that it has to acknowledge.
@@ -60,7 +67,7 @@ struct Unanswered {
     retries: u32,
 }
 
-impl Subscriptions {
+impl AddressSubscriptions {
     /// When [`Self::retry`] is due.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.next_retry
@@ -72,7 +79,7 @@ impl Subscriptions {
     }
 
     pub(super) fn save(&self) -> SavedSubscriptions {
-        let open = |(member, it): (&HostId, &Unanswered)| {
+        let open = |(member, it): (&HostId, &PendingMessages)| {
             (*member, it.requests.iter().copied().collect(), it.updates.keys().copied().collect())
         };
         let unanswered = self.unanswered.iter().map(open).collect();
@@ -98,8 +105,8 @@ impl Subscriptions {
     /// Asks a member about its addresses, except those with an outstanding request.
     pub(super) fn request(
         &mut self,
-        transport: &mut Transport,
-        topic: &impl Topic,
+        transport: &mut GossipTransport,
+        topic: &impl SubscriptionTopic,
         owner: HostId,
         addresses: &[IpAddr],
         now: Instant,
@@ -116,8 +123,8 @@ impl Subscriptions {
     /// Subscribes a member to these addresses and sends it their current data.
     pub(super) fn subscribe(
         &mut self,
-        transport: &mut Transport,
-        own: &impl Topic,
+        transport: &mut GossipTransport,
+        own: &impl SubscriptionTopic,
         member: HostId,
         addresses: &[IpAddr],
         now: Instant,
@@ -128,7 +135,7 @@ impl Subscriptions {
     }
 
     /// Subscribes a member to these addresses without sending their current data. Returns `false` if there are none, or no room.
-    pub(super) fn enrol(&mut self, own: &impl Topic, member: HostId, addresses: &[IpAddr]) -> bool {
+    pub(super) fn enrol(&mut self, own: &impl SubscriptionTopic, member: HostId, addresses: &[IpAddr]) -> bool {
         // Changes are always queued, so this bounds what a member that never acknowledges can leave here.
         if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
             return false;
@@ -139,7 +146,13 @@ impl Subscriptions {
     }
 
     /// Notifies the subscribers of addresses that have changed or are gone.
-    pub(super) fn notify(&mut self, transport: &mut Transport, own: &impl Topic, changed: &[IpAddr], now: Instant) {
+    pub(super) fn notify(
+        &mut self,
+        transport: &mut GossipTransport,
+        own: &impl SubscriptionTopic,
+        changed: &[IpAddr],
+        now: Instant,
+    ) {
         self.version += 1;
         // A retry carries the data that is current by then. A member that has not acknowledged the removal of an address will therefore
         // learn of its next use, and must be notified when that ends too.
@@ -164,7 +177,7 @@ impl Subscriptions {
     /// it could restore a removed address. The member resends any part that still holds.
     pub(super) fn handle_update(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         owner: HostId,
         version: u64,
         addresses: BTreeSet<IpAddr>,
@@ -195,7 +208,7 @@ impl Subscriptions {
     }
 
     /// Repeats the requests and updates that are due.
-    pub(super) fn retry(&mut self, transport: &mut Transport, own: &impl Topic, now: Instant) {
+    pub(super) fn retry(&mut self, transport: &mut GossipTransport, own: &impl SubscriptionTopic, now: Instant) {
         self.unanswered.retain(|member, it| !it.is_empty() && transport.peers.contains_key(member));
         for (member, it) in self.unanswered.iter_mut().filter(|(_, it)| it.due <= now) {
             it.retries = it.retries.saturating_add(1);
@@ -208,23 +221,30 @@ impl Subscriptions {
         self.next_retry = self.unanswered.values().map(|it| it.due).min();
     }
 
-    fn update(&mut self, transport: &mut Transport, own: &impl Topic, member: HostId, list: &[IpAddr], now: Instant) {
+    fn update(
+        &mut self,
+        transport: &mut GossipTransport,
+        own: &impl SubscriptionTopic,
+        member: HostId,
+        list: &[IpAddr],
+        now: Instant,
+    ) {
         let version = self.version;
         self.unanswered_of(member, now).updates.extend(list.iter().map(|address| (*address, version)));
         own.send_updates(transport, member, version, list, now);
     }
 
     /// A member's entry, due for a repetition soon.
-    fn unanswered_of(&mut self, member: HostId, now: Instant) -> &mut Unanswered {
+    fn unanswered_of(&mut self, member: HostId, now: Instant) -> &mut PendingMessages {
         let due = now + RETRY.0;
         self.next_retry = Some(self.next_retry.map_or(due, |next| next.min(due)));
-        let empty = || Unanswered { requests: BTreeSet::new(), updates: BTreeMap::new(), due, retries: 0 };
+        let empty = || PendingMessages { requests: BTreeSet::new(), updates: BTreeMap::new(), due, retries: 0 };
         let entry = self.unanswered.entry(member).or_insert_with(empty);
         entry.due = entry.due.min(due);
         entry
     }
 
-    fn note_answer(&mut self, member: HostId, remove: impl FnOnce(&mut Unanswered)) {
+    fn note_answer(&mut self, member: HostId, remove: impl FnOnce(&mut PendingMessages)) {
         let Some(entry) = self.unanswered.get_mut(&member) else { return };
         remove(entry);
         entry.retries = 0;
@@ -234,13 +254,13 @@ impl Subscriptions {
     }
 }
 
-impl Unanswered {
+impl PendingMessages {
     fn is_empty(&self) -> bool {
         self.requests.is_empty() && self.updates.is_empty()
     }
 }
 
-impl Topic for Published {
+impl SubscriptionTopic for Published {
     fn has(&self, address: &IpAddr) -> bool {
         self.contains_key(address)
     }
@@ -249,7 +269,14 @@ impl Topic for Published {
         Message::Labels(LabelMessage::Request(addresses))
     }
 
-    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant) {
+    fn send_updates(
+        &self,
+        transport: &mut GossipTransport,
+        member: HostId,
+        version: u64,
+        list: &[IpAddr],
+        now: Instant,
+    ) {
         let entries = list.iter().map(|address| (*address, self.get(address).cloned()));
         for message in LabelMessage::updates(version, entries).into_iter().map(Message::Labels) {
             let mut bytes = Vec::new();
@@ -264,7 +291,7 @@ impl Topic for Published {
 
 /// Takes bytes from a member's budget, and returns whether they may be sent. As with records, a member first has to answer a probe
 /// at its current address, or a forged source address could direct the bytes at a third party.
-pub(super) fn may_send(transport: &mut Transport, member: HostId, bytes: usize, now: Instant) -> bool {
+pub(super) fn may_send(transport: &mut GossipTransport, member: HostId, bytes: usize, now: Instant) -> bool {
     let Some(peer) = transport.peers.get_mut(&member) else { return false };
     if !peer.is_proven() {
         transport.prompt_probe(member, now);
@@ -275,7 +302,7 @@ pub(super) fn may_send(transport: &mut Transport, member: HostId, bytes: usize, 
     has_budget
 }
 
-fn send_requests(transport: &mut Transport, topic: &impl Topic, owner: HostId, addresses: &[IpAddr]) {
+fn send_requests(transport: &mut GossipTransport, topic: &impl SubscriptionTopic, owner: HostId, addresses: &[IpAddr]) {
     for part in addresses.chunks(MAX_ADDRESSES) {
         transport.send(owner, &topic.request(part.iter().copied().collect()));
     }

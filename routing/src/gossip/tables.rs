@@ -13,12 +13,12 @@ use super::labels::LabelTable;
 use super::limiter::{Bucket, Rate};
 use super::networks::NetworkTable;
 use super::outbox::Outbox;
-use super::peers::Peers;
-use super::sources::Sources;
+use super::peers::GossipPeers;
+use super::sources::TableSources;
 use super::view::{DownReason, GossipEvent, MemberState};
 use crate::definitions::Definitions;
 use crate::gossip::lapsed_grants::LapsedGrants;
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 use crate::rib::{ClaimAuthority, ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
 
 /// In clusters smaller than this, every change takes effect at once, up to a rate limit.
@@ -31,7 +31,7 @@ const REBUILD_GAP_PER_MEMBER: Duration = Duration::from_micros(250);
 const RESTART_TIME: Duration = Duration::from_secs(5);
 
 /// The derived tables, and when they are rebuilt next.
-pub(super) struct Tables {
+pub(super) struct DerivedTables {
     foreign: Vec<ForeignPrefixes>,
     lapsed_grants: LapsedGrants,
     rib: Arc<Rib>,
@@ -46,7 +46,7 @@ pub(super) struct Tables {
     rebuilds: Bucket,
 }
 
-impl Tables {
+impl DerivedTables {
     pub(super) fn new(foreign: Vec<ForeignPrefixes>, now: Instant) -> Self {
         Self {
             foreign,
@@ -96,11 +96,11 @@ impl Tables {
     }
 
     /// Marks the tables as stale if a gateway of a network has fallen silent or come back.
-    pub(super) fn follow_gateways(&mut self, peers: &Peers, now: Instant) {
+    pub(super) fn follow_gateways(&mut self, peers: &GossipPeers, now: Instant) {
         let networks =
             self.rib.claims().iter().filter(|claim| matches!(claim.source, ClaimSource::RoutesRecord { .. }));
-        let gateways =
-            networks.filter_map(|claim| if let Owner::Member(host) = claim.owner { peers.get(&host) } else { None });
+        let gateways = networks
+            .filter_map(|claim| if let PrefixOwner::Member(host) = claim.owner { peers.get(&host) } else { None });
         let silent = gateways.filter(|peer| match peer.state {
             MemberState::Up | MemberState::Suspect => false,
             MemberState::Degraded => true,
@@ -129,7 +129,7 @@ impl Tables {
     }
 
     /// Rebuilds the tables if they are stale. Returns whether they were.
-    pub(super) fn rebuild(&mut self, sources: Sources<'_>, outbox: &mut Outbox) -> bool {
+    pub(super) fn rebuild(&mut self, sources: TableSources<'_>, outbox: &mut Outbox) -> bool {
         if !std::mem::take(&mut self.is_stale) {
             return false;
         }
@@ -166,8 +166,8 @@ impl Tables {
     }
 
     /// The inputs that determine ownership: local configuration, grants, and the newest valid record of every key.
-    fn rib_input(&self, sources: Sources<'_>) -> RibInput {
-        let Sources { own_host, announced, peers, store, trust, .. } = sources;
+    fn rib_input(&self, sources: TableSources<'_>) -> RibInput {
+        let TableSources { own_host, announced, peers, store, trust, .. } = sources;
         let members = peers.values().map(|peer| {
             let mut claims = Vec::new();
             for record in store.of_owner(peer.host).filter(|record| !record.is_withdrawal()) {

@@ -15,33 +15,34 @@ use overlay_wire::relay::{Leg, RelayHeader, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
-use super::box_keys::{BoxKeys, OVERLAP, Stage};
-use super::indirect_state::{IndirectPath, Path};
+use super::box_keys::{BoxKeys, OVERLAP, ReplacementStage};
+use super::indirect_state::{DatagramPath, IndirectPath};
 use super::key_proofs::WireguardKeys;
 use super::local::LocalHost;
 use super::outbox::Outbox;
-use super::pair::{Ended, OpenError, Opened, Pair, PairKeys};
+use super::pair::{EndedChannel, OpenedDatagram, PairChannel, PairKeys, UnsealError};
 use super::peer::{
-    GRE_KEY_OVERLAP, LabelExchange, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, RELAYED_RATE, Verification,
+    FailureVerification, GRE_KEY_OVERLAP, LabelExchange, LivenessProbe, MEMBER_RATE, Peer, ProbeStage, REJECTED_RATE,
+    RELAYED_RATE,
 };
-use super::peers::Peers;
-use super::relaying::Relaying;
+use super::peers::GossipPeers;
+use super::relaying::RelayState;
 use super::view::{DownReason, GossipEvent, MemberState};
 use crate::cluster::MAX_MEMBERS;
-use crate::crypto::Sealed;
-use crate::relay::{self, Hop};
+use crate::crypto::SealedPayload;
+use crate::relay::{self, RelayHop};
 use crate::transmit::Transmit;
 
 /// The minimum interval between unscheduled probes to one member.
 const PROMPT_GAP: Duration = Duration::from_millis(200);
 
 /// Carries messages to and from members.
-pub(super) struct Transport {
-    pub(super) peers: Peers,
+pub(super) struct GossipTransport {
+    pub(super) peers: GossipPeers,
     /// The only source of randomness, so that one seed decides a whole run.
     pub(super) rng: ChaCha20Rng,
     pub(super) outbox: Outbox,
-    pub(super) relaying: Relaying,
+    pub(super) relaying: RelayState,
     pub(super) box_keys: BoxKeys,
     pub(super) wireguard_keys: WireguardKeys,
     local: Arc<LocalHost>,
@@ -50,7 +51,7 @@ pub(super) struct Transport {
     /// The highest sequence of channels that ended: later ones continue above it.
     ended_at: u64,
     /// The replay state of removed members.
-    ended: BTreeMap<HostId, Ended>,
+    ended: BTreeMap<HostId, EndedChannel>,
     /// All known member addresses as of the last change to routes or members.
     endpoints: BTreeSet<SocketAddr>,
     /// The addresses that members have moved to since then, at most one per member.
@@ -59,13 +60,13 @@ pub(super) struct Transport {
     arrived_at: Option<IpAddr>,
 }
 
-impl Transport {
+impl GossipTransport {
     pub(super) fn new(local: Arc<LocalHost>, box_keys: BoxKeys, rng: ChaCha20Rng) -> Self {
         Self {
-            peers: Peers::default(),
+            peers: GossipPeers::default(),
             rng,
             outbox: Outbox::default(),
-            relaying: Relaying::default(),
+            relaying: RelayState::default(),
             box_keys,
             wireguard_keys: WireguardKeys::default(),
             local,
@@ -84,7 +85,11 @@ impl Transport {
 
     /// The highest sequence number that any channel has sent.
     pub(super) fn highest_sequence(&self) -> u64 {
-        self.peers.values().filter_map(|peer| peer.pair.as_ref()).map(Pair::sequence).fold(self.ended_at, u64::max)
+        self.peers
+            .values()
+            .filter_map(|peer| peer.pair.as_ref())
+            .map(PairChannel::sequence)
+            .fold(self.ended_at, u64::max)
     }
 
     /// Makes new channels count from above this sequence number.
@@ -98,7 +103,12 @@ impl Transport {
     }
 
     /// Opens a sealed datagram and finds its sender; counts it whatever the outcome.
-    pub(super) fn open(&mut self, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) -> Option<(HostId, Opened)> {
+    pub(super) fn open(
+        &mut self,
+        tag: [u8; 8],
+        sealed: &SealedPayload<'_>,
+        now: Instant,
+    ) -> Option<(HostId, OpenedDatagram)> {
         let Some(host) = self.tags.get(&tag).copied() else {
             self.outbox.counters.unknown_sender += 1;
             return None;
@@ -116,8 +126,8 @@ impl Transport {
         *match &opened {
             Ok(_) if is_taken => &mut self.outbox.counters.received,
             Ok(_) => &mut self.outbox.counters.rate_limited,
-            Err(OpenError::Unauthenticated) => &mut self.outbox.counters.unauthenticated,
-            Err(OpenError::Replayed) => &mut self.outbox.counters.replayed,
+            Err(UnsealError::Unauthenticated) => &mut self.outbox.counters.unauthenticated,
+            Err(UnsealError::Replayed) => &mut self.outbox.counters.replayed,
         } += 1;
         let Some(mut opened) = opened.ok().filter(|_| is_taken) else {
             peer.rejected.take(REJECTED_RATE, 1, now);
@@ -145,10 +155,10 @@ impl Transport {
     }
 
     /// Seals a message for a member and queues it for one of its paths.
-    pub(super) fn send_on(&mut self, host: HostId, message: &Message, path: Path) {
+    pub(super) fn send_on(&mut self, host: HostId, message: &Message, path: DatagramPath) {
         let indirect = match path {
-            Path::Direct(to) => return self.send_with_ttl(host, message, to, 0),
-            Path::IndirectPath(indirect) => indirect,
+            DatagramPath::Direct(to) => return self.send_with_ttl(host, message, to, 0),
+            DatagramPath::IndirectPath(indirect) => indirect,
         };
         if let Some((hop, header)) = self.route(host, indirect)
             && let Some(mut datagram) = self.seal(host, message)
@@ -166,8 +176,8 @@ impl Transport {
     }
 
     /// Answers the current datagram on its path, from the local address at which it arrived.
-    pub(super) fn answer(&mut self, host: HostId, message: &Message, path: Path) {
-        let Path::Direct(to) = path else { return self.send_on(host, message, path) };
+    pub(super) fn answer(&mut self, host: HostId, message: &Message, path: DatagramPath) {
+        let DatagramPath::Direct(to) = path else { return self.send_on(host, message, path) };
         self.seal(host, message).into_iter().for_each(|datagram| self.answer_raw(to, datagram));
     }
 
@@ -188,14 +198,14 @@ impl Transport {
     }
 
     /// The path to a member that may relay for this host.
-    pub(super) fn relay_hop(&self, relay: HostId) -> Option<Hop> {
+    pub(super) fn relay_hop(&self, relay: HostId) -> Option<RelayHop> {
         self.peers.get(&relay).filter(|peer| self.relaying.may_use(peer))?.hop()
     }
 
     /// The first hop of an indirect path to a member, and the header that a relay needs.
-    pub(super) fn route(&self, host: HostId, indirect: IndirectPath) -> Option<(Hop, Option<RelayHeader>)> {
+    pub(super) fn route(&self, host: HostId, indirect: IndirectPath) -> Option<(RelayHop, Option<RelayHeader>)> {
         match indirect {
-            IndirectPath::Stream(stream) => Some((Hop { to: stream.address(), source: None, tag: [0; 8] }, None)),
+            IndirectPath::Stream(stream) => Some((RelayHop { to: stream.address(), source: None, tag: [0; 8] }, None)),
             IndirectPath::Relay(relay) => {
                 let hop = self.relay_hop(relay)?;
                 Some((hop, Some(RelayHeader { leg: Leg::ToRelay, tag: hop.tag, other: ShortId::of(host) })))
@@ -252,8 +262,16 @@ impl Transport {
         };
         peer.round_began = now;
         let (deadline, plain) = (now + pause, peer.plain_ours);
-        peer.probe =
-            Some(Probe { nonce, to, sent: now, deadline, stage, repeated: None, others_reach_it: false, plain });
+        peer.probe = Some(LivenessProbe {
+            nonce,
+            to,
+            sent: now,
+            deadline,
+            stage,
+            repeated: None,
+            others_reach_it: false,
+            plain,
+        });
         let message = Message::Probe { nonce, plain };
         self.send_on(host, &message, to);
     }
@@ -280,7 +298,7 @@ impl Transport {
         peer.since = now;
         peer.down_reason = Some(reason);
         peer.probe = None;
-        peer.verification = Verification::default();
+        peer.verification = FailureVerification::default();
         peer.validated_source = None;
         peer.rtt = None;
         if peer.contact.next.is_none() {
@@ -369,7 +387,7 @@ impl Transport {
     pub(super) fn change_pair<T>(
         &mut self,
         host: HostId,
-        change: impl FnOnce(&mut Pair, &LocalHost, &BoxKeys) -> T,
+        change: impl FnOnce(&mut PairChannel, &LocalHost, &BoxKeys) -> T,
     ) -> Option<T> {
         let pair = self.peers.get_mut(&host)?.pair.as_mut()?;
         pair.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
@@ -424,10 +442,10 @@ impl Transport {
             let ended = self.ended.get(&host);
             peer.pair = body.and_then(|body| {
                 let keys = PairKeys::new(&self.local, &self.box_keys.current, host, body.box_key)?;
-                Some(Pair::new(keys, body.boot_epoch, self.ended_at).resume(ended))
+                Some(PairChannel::new(keys, body.boot_epoch, self.ended_at).resume(ended))
             });
             if let Some(pair) = &mut peer.pair {
-                if let Stage::Preparing { next, .. } = &self.box_keys.stage {
+                if let ReplacementStage::Preparing { next, .. } = &self.box_keys.stage {
                     pair.set_next(&self.local, Some(next), host);
                 }
                 self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
@@ -458,7 +476,7 @@ impl Transport {
         let host = other.host();
         let their_box = other.box_keys.current.public;
         let keys = PairKeys::from_shared(&self.local, self.box_keys.current.public, host, their_box, shared);
-        let pair = Pair::new(keys, other.local.boot_epoch, self.ended_at);
+        let pair = PairChannel::new(keys, other.local.boot_epoch, self.ended_at);
         let Some(peer) = self.peers.get_mut(&host) else { return };
         self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
         peer.pair = Some(pair);

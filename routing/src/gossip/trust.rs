@@ -22,16 +22,16 @@ use super::config::GossipError;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::peer::Peer;
-use super::peers::Peers;
-use super::store::{Store, record_hash};
-use super::transport::{Transport, record_messages};
-use super::view::{Authority, CertificateStatus, GossipEvent, MemberState};
+use super::peers::GossipPeers;
+use super::store::{RecordStore, record_hash};
+use super::transport::{GossipTransport, record_messages};
+use super::view::{CertificateStatus, GossipEvent, MemberAuthority, MemberState};
 use crate::identity::IdentityPublic;
 use crate::membership::{CertificateError, is_older, is_signed_by, supersedes, verify_certificate};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
-use decisions::Decisions;
-use history::History;
+use decisions::TrustDecisions;
+use history::MembershipHistory;
 pub(super) use recovery_pin::{PinUpdate, RecoveryPin};
 use wall_clock::WallClock;
 
@@ -41,7 +41,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 const MAX_HANDED_OVER: usize = 4;
 
 /// The subject of a reissued certificate.
-pub(super) enum Reissued {
+pub(super) enum ReissueSubject {
     /// A member. The certificate applies to it from now on.
     Member(HostId),
     /// This host, which has to adopt it.
@@ -59,9 +59,9 @@ pub enum ExpiredMembers {
 }
 
 /// The state machine's knowledge of authorities.
-pub(super) struct Trust {
+pub(super) struct TrustState {
     local: Arc<LocalHost>,
-    decisions: Decisions,
+    decisions: TrustDecisions,
     /// Whether keys or revocations have changed since the last [`Self::refresh`].
     has_changed: bool,
     pub(super) expired_members: ExpiredMembers,
@@ -75,11 +75,11 @@ pub(super) struct Trust {
     reissued: BTreeMap<HostId, SignedCertificate>,
 }
 
-impl Trust {
+impl TrustState {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self {
             local,
-            decisions: Decisions::default(),
+            decisions: TrustDecisions::default(),
             has_changed: false,
             expired_members: ExpiredMembers::default(),
             clock: WallClock::default(),
@@ -119,7 +119,7 @@ impl Trust {
     }
 
     /// The record that tells a short-lived host of its removal.
-    pub(super) fn proof_of_removal(&self, store: &Store, certificate: &Record) -> Option<Record> {
+    pub(super) fn proof_of_removal(&self, store: &RecordStore, certificate: &Record) -> Option<Record> {
         let signed = decode_certificate_body(&certificate.body).ok().filter(|signed| self.is_removed(signed))?;
         self.verify(&signed).ok().filter(|identity| identity.host_id() == certificate.key.owner)?;
 
@@ -170,7 +170,7 @@ impl Trust {
         certificate: Option<SignedCertificate>,
         remembered: &[Record],
     ) -> Result<(), GossipError> {
-        let saved = Decisions::from_records(remembered, self.local.host).map_err(GossipError::SavedDecisions)?;
+        let saved = TrustDecisions::from_records(remembered, self.local.host).map_err(GossipError::SavedDecisions)?;
         if let Some(certificate) = &certificate {
             // A host whose certificate has been retired under it must still start, or it could not follow a recovery.
             let was_verified =
@@ -197,7 +197,7 @@ impl Trust {
 
     /// Replaces the decisions by saved ones, if there are any; [`Self::refresh`] must follow.
     pub(super) fn load(&mut self, records: &[Record]) {
-        if let Ok(Some(saved)) = Decisions::from_records(records, self.local.host) {
+        if let Ok(Some(saved)) = TrustDecisions::from_records(records, self.local.host) {
             self.decisions = saved;
             self.own_revoked &= self.revoked().contains(&self.local.host);
             self.has_changed = true;
@@ -206,7 +206,9 @@ impl Trust {
 
     /// Restores the history after the saved members are loaded, because loading notes each of them as newly admitted.
     pub(super) fn load_history(&mut self, records: &[Record]) {
-        if let Ok(Some(Decisions { history: Some(history), .. })) = Decisions::from_records(records, self.local.host) {
+        if let Ok(Some(TrustDecisions { history: Some(history), .. })) =
+            TrustDecisions::from_records(records, self.local.host)
+        {
             self.decisions.history = Some(history);
         }
     }
@@ -290,7 +292,7 @@ impl Trust {
     }
 
     /// Accepts a new statement of the pinned recovery key; [`Self::refresh`] must follow.
-    pub(super) fn handle_recovery(&mut self, record: Record, store: &Store) -> Option<PinUpdate> {
+    pub(super) fn handle_recovery(&mut self, record: Record, store: &RecordStore) -> Option<PinUpdate> {
         let update = self.decisions.recovery.handle_statement(record, &self.local.cluster, &self.decisions.lineage)?;
         self.has_changed = true;
         let PinUpdate::Recovered(root) = update else { return Some(update) };
@@ -311,16 +313,16 @@ impl Trust {
 
     pub(super) fn begin_history(&mut self, now: Instant) {
         if self.recovery().key().is_some() && self.decisions.history.is_none() {
-            self.decisions.history = Some(History::new(self.unix_now(now).unwrap_or(0)));
+            self.decisions.history = Some(MembershipHistory::new(self.unix_now(now).unwrap_or(0)));
         }
     }
 
-    pub(super) fn history(&self) -> Option<&History> {
+    pub(super) fn history(&self) -> Option<&MembershipHistory> {
         self.decisions.history.as_ref()
     }
 
     /// Enters a change in the history, if one is kept. `note` gets the time.
-    fn note(&mut self, now: Instant, note: impl FnOnce(&mut History, u64)) {
+    fn note(&mut self, now: Instant, note: impl FnOnce(&mut MembershipHistory, u64)) {
         // The clock is set in whole seconds and may lag by one. A change must never seem older than it is.
         let unix = self.unix_now(now).unwrap_or(0).saturating_add(1);
         if let Some(history) = &mut self.decisions.history {
@@ -344,7 +346,7 @@ impl Trust {
 
     /// Brings the stored authority records in line with the decisions. Returns the statements that are new in the store, or `None`
     /// if no decision has changed.
-    pub(super) fn refresh(&mut self, store: &mut Store) -> Option<Vec<RecordKey>> {
+    pub(super) fn refresh(&mut self, store: &mut RecordStore) -> Option<Vec<RecordKey>> {
         // For this host itself, a removal is like a revocation.
         if self.certificate.as_ref().is_some_and(|own| self.is_removed(own)) {
             self.has_changed |= self.decisions.revoked.insert(self.local.host);
@@ -373,11 +375,11 @@ impl Trust {
     }
 
     /// The members that are revoked or removed, or whose authority is no longer trusted.
-    pub(super) fn excluded_members(&self, peers: &Peers) -> Vec<HostId> {
-        let is_out = |host: HostId, authority: &Authority| {
+    pub(super) fn excluded_members(&self, peers: &GossipPeers) -> Vec<HostId> {
+        let is_out = |host: HostId, authority: &MemberAuthority| {
             let by_authority = match authority {
-                Authority::Static => false,
-                Authority::Certificate(held) => {
+                MemberAuthority::Static => false,
+                MemberAuthority::Certificate(held) => {
                     self.key_of(held.certificate.ca.as_owner()).is_none() || self.is_removed(held)
                 }
             };
@@ -390,7 +392,8 @@ impl Trust {
     pub(super) fn note_exclusion(&mut self, peer: &Peer, now: Instant) {
         self.reissued.remove(&peer.host);
         let Some(held) = peer.authority.certificate() else { return };
-        let note = if self.is_removed(held) { History::note_removal } else { History::note_departure };
+        let note =
+            if self.is_removed(held) { MembershipHistory::note_removal } else { MembershipHistory::note_departure };
         self.note(now, |history, at| note(history, peer.host, held.clone(), peer.last_contact(), at));
     }
 
@@ -403,13 +406,13 @@ impl Trust {
     }
 
     /// Sends the authority records to a member that has come up, before anything else.
-    pub(super) fn hand_over_authority(&self, transport: &mut Transport, store: &Store, host: HostId) {
+    pub(super) fn hand_over_authority(&self, transport: &mut GossipTransport, store: &RecordStore, host: HostId) {
         let messages = record_messages(self.authority_records(store));
         messages.iter().take(MAX_HANDED_OVER).for_each(|message| transport.send(host, message));
     }
 
     /// All statements about keys, and then the revocations and removals.
-    pub(super) fn authority_records(&self, store: &Store) -> Vec<Record> {
+    pub(super) fn authority_records(&self, store: &RecordStore) -> Vec<Record> {
         // Look up by owner: scanning all members' records would dominate the cost when many come back at once.
         let stored = self.authorities().flat_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY));
         self.statements().chain(stored.filter(|record| record.key.shard != KEYS_SHARD)).cloned().collect()
@@ -418,15 +421,15 @@ impl Trust {
     /// Checks every certificate against the wall clock. Returns whether any status changed.
     pub(super) fn update_cert_statuses(
         &mut self,
-        peers: &mut Peers,
+        peers: &mut GossipPeers,
         outbox: &mut Outbox,
         rib: &Rib,
         now: Instant,
     ) -> bool {
         let Some(unix) = self.unix_now(now) else { return false };
         let of_peers = peers.values().filter_map(|peer| match &peer.authority {
-            Authority::Certificate(held) => Some((peer.host, self.by_time(held, unix))),
-            Authority::Static => None,
+            MemberAuthority::Certificate(held) => Some((peer.host, self.by_time(held, unix))),
+            MemberAuthority::Static => None,
         });
         let own = self.certificate.as_ref().map(|held| (self.local.host, self.by_time(held, unix)));
         let mut statuses: Vec<(HostId, CertificateStatus)> = of_peers.chain(own).collect();
@@ -494,7 +497,7 @@ impl Trust {
                 let Some(peer) = peers.get_mut(&host) else { continue };
                 let before = std::mem::replace(&mut peer.cert_status, standing);
                 if before == CertificateStatus::Full && standing != CertificateStatus::Full {
-                    let owner = Owner::Member(host);
+                    let owner = PrefixOwner::Member(host);
                     peer.frozen = rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
                 } else if standing == CertificateStatus::Full {
                     peer.frozen.clear();
@@ -510,7 +513,7 @@ impl Trust {
     }
 
     /// Whether a record that another member offers is worth asking for.
-    pub(super) fn should_request(&self, peers: &Peers, key: &RecordKey) -> bool {
+    pub(super) fn should_request(&self, peers: &GossipPeers, key: &RecordKey) -> bool {
         let is_newcomer =
             key.kind == RecordKind::CERTIFICATE && !self.trusted().is_empty() && !self.revoked().contains(&key.owner);
         let is_known = key.owner == self.local.host || peers.contains_key(&key.owner);
@@ -527,12 +530,12 @@ impl Trust {
     }
 
     /// The certificate of a member or of this host.
-    pub(super) fn certificate_of<'a>(&'a self, peers: &'a Peers, host: HostId) -> Option<&'a SignedCertificate> {
+    pub(super) fn certificate_of<'a>(&'a self, peers: &'a GossipPeers, host: HostId) -> Option<&'a SignedCertificate> {
         if host == self.local.host { self.certificate() } else { peers.get(&host)?.authority.certificate() }
     }
 
     /// Whether a member or this host may write the cluster's policy now.
-    pub(super) fn may_write_policy(&self, peers: &Peers, host: HostId) -> bool {
+    pub(super) fn may_write_policy(&self, peers: &GossipPeers, host: HostId) -> bool {
         let certificate = if host == self.local.host {
             self.certificate
                 .as_ref()
@@ -540,8 +543,8 @@ impl Trust {
         } else {
             peers.get(&host).filter(|peer| peer.cert_status == CertificateStatus::Full).and_then(|peer| {
                 match &peer.authority {
-                    Authority::Certificate(held) => Some(&**held),
-                    Authority::Static => None,
+                    MemberAuthority::Certificate(held) => Some(&**held),
+                    MemberAuthority::Static => None,
                 }
             })
         };
@@ -549,9 +552,9 @@ impl Trust {
     }
 
     /// Whether a host may define services for the whole cluster.
-    pub(super) fn may_define_services(&self, peers: &Peers, host: HostId) -> bool {
+    pub(super) fn may_define_services(&self, peers: &GossipPeers, host: HostId) -> bool {
         let is_static = match peers.get(&host) {
-            Some(peer) => matches!(peer.authority, Authority::Static),
+            Some(peer) => matches!(peer.authority, MemberAuthority::Static),
             None => self.certificate.is_none(),
         };
         is_static || self.may_write_policy(peers, host)
@@ -561,7 +564,7 @@ impl Trust {
     ///
     /// The record of a configured member is stored unchecked, because other hosts may need it.
     pub(super) fn is_acceptable_certificate(&self, peer: &Peer, record: &Record) -> bool {
-        if record.key.kind != RecordKind::CERTIFICATE || peer.authority == Authority::Static {
+        if record.key.kind != RecordKind::CERTIFICATE || peer.authority == MemberAuthority::Static {
             return true;
         }
         // Withdrawing it would leave the membership without a basis. Members are removed by `forget` and revocation.
@@ -571,8 +574,8 @@ impl Trust {
             let is_older = match &peer.authority {
                 // A reissued certificate applies regardless of what the member presents, and the member may not have it
                 // yet.
-                Authority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,
-                Authority::Certificate(held) if peer.cert_status != CertificateStatus::NotYet => {
+                MemberAuthority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,
+                MemberAuthority::Certificate(held) if peer.cert_status != CertificateStatus::NotYet => {
                     is_older(&certificate.certificate, &held.certificate)
                 }
                 _ => false,
@@ -583,7 +586,10 @@ impl Trust {
     }
 
     /// The certificates that members still show although a reissued one is active.
-    pub(super) fn outdated_certificates(&self, store: &Store) -> impl Iterator<Item = (HostId, SignedCertificate)> {
+    pub(super) fn outdated_certificates(
+        &self,
+        store: &RecordStore,
+    ) -> impl Iterator<Item = (HostId, SignedCertificate)> {
         self.reissued.iter().filter_map(|(host, reissued)| {
             let shown = store.shown_certificate(*host)?;
             supersedes(&reissued.certificate, &shown.certificate).then_some((*host, shown))
@@ -593,11 +599,11 @@ impl Trust {
     /// Extracts the certificate from a stored REISSUED record, if an issuer published it.
     pub(super) fn take_reissued(
         &mut self,
-        peers: &Peers,
-        store: &Store,
+        peers: &GossipPeers,
+        store: &RecordStore,
         key: RecordKey,
         now: Instant,
-    ) -> Option<Reissued> {
+    ) -> Option<ReissueSubject> {
         if key.owner != self.local.host && !peers.get(&key.owner).is_some_and(|peer| peer.authority.has(Rights::ISSUER))
         {
             return None;
@@ -611,9 +617,9 @@ impl Trust {
         }
         if host != self.local.host {
             self.reissued.insert(host, signed);
-            Some(Reissued::Member(host))
+            Some(ReissueSubject::Member(host))
         } else if self.certificate.as_ref().is_some_and(is_newer) {
-            Some(Reissued::Own(Box::new(signed)))
+            Some(ReissueSubject::Own(Box::new(signed)))
         } else {
             None
         }

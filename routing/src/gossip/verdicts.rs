@@ -13,13 +13,13 @@ use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
 use super::limiter::{Bucket, Rate};
-use super::peer::{Peer, Verdicts};
-use super::peers::Peers;
-use super::publish::Publisher;
+use super::peer::{Peer, PeerVerdicts};
+use super::peers::GossipPeers;
+use super::publish::RecordPublisher;
 use super::spread;
 use super::spread::PUSH_GAP;
-use super::store::Store;
-use super::transport::Transport;
+use super::store::RecordStore;
+use super::transport::GossipTransport;
 use super::view::{GossipEvent, MemberState};
 use crate::rib::Rib;
 
@@ -61,7 +61,7 @@ impl VerdictPoller {
     }
 
     /// Makes all members due for a query about a record that was just published with this version.
-    pub(super) fn restart(&mut self, peers: &mut Peers, version: u64, now: Instant) {
+    pub(super) fn restart(&mut self, peers: &mut GossipPeers, version: u64, now: Instant) {
         self.version = version;
         for peer in peers.values_mut() {
             peer.verdicts.next_request = None;
@@ -72,7 +72,7 @@ impl VerdictPoller {
 
     /// Asks members for their verdicts on our prefixes: all of them occasionally, and those that lack our records with
     /// backoff.
-    pub(super) fn tick(&mut self, transport: &mut Transport, publisher: &Publisher, now: Instant) {
+    pub(super) fn tick(&mut self, transport: &mut GossipTransport, publisher: &RecordPublisher, now: Instant) {
         self.next_unaware = None;
         if !publisher.has_claims() {
             return;
@@ -111,8 +111,8 @@ impl VerdictPoller {
     /// Handles a member's answer, and sends it the records that it lacks.
     pub(super) fn handle_verdicts(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         host: HostId,
         version: u64,
         entries: Vec<(Prefix, RouteVerdict)>,
@@ -140,28 +140,28 @@ impl VerdictPoller {
     }
 
     /// Reachable members that have not yet confirmed that they have everything this host published.
-    pub(super) fn unaware_members(&self, peers: &Peers) -> Vec<HostId> {
+    pub(super) fn unaware_members(&self, peers: &GossipPeers) -> Vec<HostId> {
         let behind = |peer: &&Peer| peer.state == MemberState::Up && peer.verdicts.version < self.version;
         peers.values().filter(behind).map(|peer| peer.host).collect()
     }
 
     /// The verdicts on the newest version of this host's prefixes, from each member that has answered.
-    pub(super) fn announced_verdicts(&self, peers: &Peers) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
+    pub(super) fn announced_verdicts(&self, peers: &GossipPeers) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
         let current = peers.values().filter(|peer| peer.verdicts.version >= self.version);
         current.map(|peer| (peer.host, peer.verdicts.entries.clone())).collect()
     }
 
     /// Treats a member as if it had confirmed the current version at a random time in the past.
-    pub(super) fn assume_aware(&self, transport: &mut Transport, host: HostId, now: Instant) {
+    pub(super) fn assume_aware(&self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         let first_query = idle_verdict_pause(transport.peers.len()) / 1024 * (transport.rng.next_u32() % 1024);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         peer.verdicts =
-            Verdicts { version: self.version, next_request: Some(now + first_query), ..Verdicts::default() };
+            PeerVerdicts { version: self.version, next_request: Some(now + first_query), ..PeerVerdicts::default() };
     }
 }
 
 /// Tells a member which of its prefixes were accepted.
-pub(super) fn answer_request(transport: &mut Transport, store: &Store, rib: &Rib, host: HostId) {
+pub(super) fn answer_request(transport: &mut GossipTransport, store: &RecordStore, rib: &Rib, host: HostId) {
     let counts = |record: &&Record| is_judged(record.key.kind);
     let version = store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
     let mut entries = rib.verdicts(host);

@@ -12,7 +12,7 @@ use super::indirect_state::IndirectPath;
 use super::join_origin::JoinOrigin;
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
-use crate::rib::Refused;
+use crate::rib::RefusedClaim;
 
 /// A member's state, as seen from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,14 +71,14 @@ impl DownReason {
 
 /// The basis of a host's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Authority {
+pub enum MemberAuthority {
     /// This host's configuration.
     Static,
     /// A certificate.
     Certificate(Box<SignedCertificate>),
 }
 
-impl Authority {
+impl MemberAuthority {
     /// The certificate, if the membership is based on one.
     #[must_use]
     pub fn certificate(&self) -> Option<&SignedCertificate> {
@@ -123,7 +123,7 @@ pub struct AuthorityView {
 
 /// How other members learn about this host's containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Sharing {
+pub enum SharingMode {
     /// Every member gets their labels and names in records.
     #[default]
     Records,
@@ -225,7 +225,7 @@ pub enum GossipEvent {
     /// [`super::Gossip::networks`] changed.
     NetworksChanged,
     /// This host changed how it shares its containers' labels and names.
-    SharingChanged(Sharing),
+    SharingChanged(SharingMode),
     /// [`super::Gossip::identities`] changed.
     LabelsChanged,
     /// [`super::Gossip::pods`] or [`super::Gossip::node_prefixes`] changed.
@@ -240,7 +240,7 @@ pub enum GossipEvent {
         count: usize,
     },
     /// A claim was newly refused.
-    RouteRefused(Box<Refused>),
+    RouteRefused(Box<RefusedClaim>),
     /// A member sent its verdicts on our announced prefixes.
     VerdictsReceived {
         /// The member.
@@ -440,7 +440,7 @@ pub struct MemberView {
     /// first.
     pub host_record: Option<HostBody>,
     /// The basis of its membership.
-    pub authority: Authority,
+    pub authority: MemberAuthority,
     /// The current status of that membership.
     pub standing: CertificateStatus,
 }

@@ -9,9 +9,9 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::codec::Reader;
 use zeroize::Zeroizing;
 
-use super::issuer::{Issuer, IssuerError, Pending, SLOTS};
-use super::slice::{Family, Slice};
-use super::state::{State, StateError};
+use super::issuer::{Issuer, IssuerError, PendingChange, SLOTS};
+use super::slice::{AddressFamily, PoolSlice};
+use super::state::{LedgerState, LedgerStateError};
 
 /// The cost of deriving an export's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,12 +68,17 @@ impl Issuer {
     ///
     /// # Errors
     /// When there is nothing left to split, or the passphrase or cost is not usable.
-    pub fn export(&self, passphrase: &[u8], cost: KdfCost, random: &[u8; 40]) -> Result<Pending<Vec<u8>>, ExportError> {
+    pub fn export(
+        &self,
+        passphrase: &[u8],
+        cost: KdfCost,
+        random: &[u8; 40],
+    ) -> Result<PendingChange<Vec<u8>>, ExportError> {
         let mut next = self.next(0);
         let exported = split_off(&mut next)?;
         next.exports = next.exports.saturating_add(1);
         let file = seal_file(MAGIC, &exported.encode(), passphrase, cost, random)?;
-        Ok(Pending::new(next, file))
+        Ok(PendingChange::new(next, file))
     }
 
     /// Splits off an issuer for a running member, as [`Self::export`] does. The result is for [`Self::restore`], and is not encrypted.
@@ -82,14 +87,14 @@ impl Issuer {
     ///
     /// # Errors
     /// When there is nothing left to split.
-    pub fn split(&self) -> Result<Pending<Zeroizing<Vec<u8>>>, IssuerError> {
+    pub fn split(&self) -> Result<PendingChange<Zeroizing<Vec<u8>>>, IssuerError> {
         let mut next = self.next(0);
-        let state = State { revoked: Vec::new(), ..split_off(&mut next)? };
-        Ok(Pending::new(next, state.encode()))
+        let state = LedgerState { revoked: Vec::new(), ..split_off(&mut next)? };
+        Ok(PendingChange::new(next, state.encode()))
     }
 
     /// Takes over the free blocks of an issuer that has given up its key.
-    pub fn reclaim(&self, blocks: &[Prefix]) -> Pending<()> {
+    pub fn reclaim(&self, blocks: &[Prefix]) -> PendingChange<()> {
         let mut next = self.next(0);
         let is_in_pool = |block: &&Prefix| self.settings().pool.iter().any(|range| range.covers(block));
         for block in blocks.iter().filter(is_in_pool) {
@@ -99,17 +104,17 @@ impl Issuer {
         for subnet in next.given.values().flatten().chain(next.freeing.iter().map(|(_, subnet)| subnet)) {
             next.slice.exclude(subnet);
         }
-        Pending::new(next, ())
+        PendingChange::new(next, ())
     }
 
     /// Turns an imported backup into the first issuer of a cluster that has lost all its hosts. It has the whole pool.
     #[must_use]
     pub fn rebuilt(&self, unix_now: u64) -> Self {
-        Self::new(State {
+        Self::new(LedgerState {
             slots: (0, SLOTS),
             // This is beyond the serials of the lost cluster, and of an earlier attempt with the same backup.
             next_serial: unix_now,
-            slice: Slice::new(&self.settings().pool),
+            slice: PoolSlice::new(&self.settings().pool),
             ..self.state().clone()
         })
     }
@@ -121,11 +126,15 @@ impl Issuer {
     #[must_use]
     pub fn spare_subnets(&self) -> Vec<Prefix> {
         let config = &self.state().config;
-        let spare = |family: Family, len: u8| {
-            let largest = self.slice().free().filter(|block| Family::of(block) == family).min_by_key(Prefix::len)?;
-            Slice::new(&[largest]).take(family, len)
+        let spare = |family: AddressFamily, len: u8| {
+            let largest =
+                self.slice().free().filter(|block| AddressFamily::of(block) == family).min_by_key(Prefix::len)?;
+            PoolSlice::new(&[largest]).take(family, len)
         };
-        spare(Family::V4, config.subnet_v4).into_iter().chain(spare(Family::V6, config.subnet_v6)).collect()
+        spare(AddressFamily::V4, config.subnet_v4)
+            .into_iter()
+            .chain(spare(AddressFamily::V6, config.subnet_v6))
+            .collect()
     }
 
     /// Creates an issuer from an exported file. Save [`Self::state_bytes`] before using it, and import each file only
@@ -136,14 +145,14 @@ impl Issuer {
     pub fn import(file: &[u8], passphrase: &[u8]) -> Result<Self, ExportError> {
         let state = open_file(MAGIC, file, passphrase)?;
         Self::restore(&state).map_err(|error| match error {
-            StateError::Newer(format) => ExportError::Format(format),
-            StateError::Damaged => ExportError::Malformed,
+            LedgerStateError::Newer(format) => ExportError::Format(format),
+            LedgerStateError::Damaged => ExportError::Malformed,
         })
     }
 }
 
 /// Moves half of the slots and of the slice into the state of a new issuer.
-fn split_off(next: &mut State) -> Result<State, IssuerError> {
+fn split_off(next: &mut LedgerState) -> Result<LedgerState, IssuerError> {
     let (slot, end) = next.slots;
     let middle = u16::from(slot) + (end - u16::from(slot)) / 2;
     let given = u8::try_from(middle).ok().filter(|given| *given != slot).ok_or(IssuerError::NothingToSplit)?;
@@ -154,7 +163,7 @@ fn split_off(next: &mut State) -> Result<State, IssuerError> {
     }
     next.slots.1 = middle;
 
-    Ok(State {
+    Ok(LedgerState {
         generation: 1,
         slots: (given, end),
         next_serial: 1,

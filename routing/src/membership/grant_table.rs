@@ -14,10 +14,10 @@ use overlay_wire::gossip::{Grant, GrantKind};
 use overlay_wire::membership::{Certificate, GrantAction, Regrant};
 use overlay_wire::{HostId, Prefix};
 
-pub use self::difference::{CertificateSigner, GrantDifference, Remedy};
+pub use self::difference::{CertificateSigner, GrantDifference, GrantRemedy};
 pub use self::plan::{GrantObstacle, GrantPlan};
 use super::DEFAULT_VALIDITY_SECS;
-use crate::definitions::{Definitions, Edit, Entry};
+use crate::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 
 /// The name of a grant's definition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +60,7 @@ struct MemberGrants {
     /// The networks in its certificate, without its subnets and the Service ranges of Kubernetes.
     certified: BTreeSet<Prefix>,
     /// The active versions under its name.
-    versions: BTreeMap<Prefix, Arc<Entry>>,
+    versions: BTreeMap<Prefix, Arc<DefinitionEntry>>,
     /// The networks that those versions give to its identity.
     given: BTreeSet<Prefix>,
     /// The networks that they remove.
@@ -75,7 +75,7 @@ impl GrantTable {
         pool: &[Prefix],
         now_ms: u64,
     ) -> Self {
-        let mut by_member: BTreeMap<String, BTreeMap<Prefix, Arc<Entry>>> = BTreeMap::new();
+        let mut by_member: BTreeMap<String, BTreeMap<Prefix, Arc<DefinitionEntry>>> = BTreeMap::new();
         let mut unreadable = Vec::new();
         for entry in definitions.of_kind(Kind::GRANT) {
             let name = GrantName::parse(entry.key());
@@ -119,7 +119,7 @@ impl GrantTable {
     ///
     /// `earlier` has the certificate's grants before the change that is being stored.
     #[must_use]
-    pub fn record(&self, host: HostId, prefix: Prefix, earlier: &[Grant]) -> Vec<Edit> {
+    pub fn record(&self, host: HostId, prefix: Prefix, earlier: &[Grant]) -> Vec<DefinitionEdit> {
         let Some(member) = self.members.get(&host) else { return Vec::new() };
         let earlier: BTreeSet<Prefix> = explicit_prefixes(earlier).collect();
         let networks: BTreeSet<&Prefix> =
@@ -145,7 +145,7 @@ impl MemberGrants {
     fn new(
         host: HostId,
         certificate: Certificate,
-        versions: BTreeMap<Prefix, Arc<Entry>>,
+        versions: BTreeMap<Prefix, Arc<DefinitionEntry>>,
         pool: &[Prefix],
         now_ms: u64,
     ) -> Self {
@@ -206,8 +206,12 @@ impl MemberGrants {
         GrantName { prefix, member: self.certificate.name.clone() }.key()
     }
 
-    fn write(&self, prefix: Prefix, content: Content) -> Edit {
-        Edit::Write { key: self.key(prefix), base: self.versions.get(&prefix).map(|entry| entry.id()), content }
+    fn write(&self, prefix: Prefix, content: Content) -> DefinitionEdit {
+        DefinitionEdit::Write {
+            key: self.key(prefix),
+            base: self.versions.get(&prefix).map(|entry| entry.id()),
+            content,
+        }
     }
 }
 

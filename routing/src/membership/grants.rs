@@ -35,7 +35,7 @@ pub enum GrantRefusal {
 
 /// The ranges that a new grant must not overlap.
 #[derive(Debug, Clone, Default)]
-pub struct Taken<'a> {
+pub struct TakenRanges<'a> {
     /// The pool and the addresses of services.
     pub overlay: Vec<Prefix>,
     /// The certificates of all members.
@@ -50,7 +50,7 @@ pub fn grants_after(
     held: &Certificate,
     prefix: Prefix,
     action: GrantAction,
-    taken: &Taken<'_>,
+    taken: &TakenRanges<'_>,
 ) -> Result<Vec<Grant>, GrantRefusal> {
     check_network(prefix, action, &taken.overlay)?;
 

@@ -1,6 +1,6 @@
 //! The issuer: the ledger of tokens, the slice of the pool, and every certificate it signed.
 //!
-//! Only [`Issuer::commit`] changes an [`Issuer`]. An operation returns a [`Pending`] value; the caller saves its state
+//! Only [`Issuer::commit`] changes an [`Issuer`]. An operation returns a [`PendingChange`] value; the caller saves its state
 //! and then commits it to get the reply. No reply is sent before its state is saved, so a token or subnet is never
 //! handed out twice, whatever happens between the two steps.
 
@@ -30,16 +30,16 @@ use overlay_wire::membership::{
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
-pub use authority::Forgotten;
-pub use heard::{ClusterState, Noticed};
+pub use authority::ForgetOutcome;
+pub use heard::{ClusterState, LedgerFindings};
 pub use join::{JoinContext, JoinDecision, JoinSilence, distinct_name};
-pub use nodes::{Gateways, Node};
-pub use reservations::Reservations;
+pub use nodes::{GatewayAssignment, NodeAttributes};
+pub use reservations::SubnetReservations;
 pub use token_ends::{TokenEnd, TokenInUse};
 
-use super::slice::Family;
-use super::state::{Entry, IssuerConfig, State, TokenRequest};
-use super::{BACKDATE_SECS, CaKey, GrantRefusal, Slice, StateError, Token};
+use super::slice::AddressFamily;
+use super::state::{IssuerConfig, LedgerState, TokenEntry, TokenRequest};
+use super::{BACKDATE_SECS, CaKey, GrantRefusal, LedgerStateError, PoolSlice, Token};
 use crate::cluster::cluster_id;
 use crate::identity::{IdentityKey, IdentityPublic};
 
@@ -62,13 +62,13 @@ pub struct TokenView {
 
 /// A change that takes effect only after it is saved; see [`Issuer::commit`].
 #[must_use = "the change does not count before it is stored and committed"]
-pub struct Pending<T> {
-    next: Box<State>,
+pub struct PendingChange<T> {
+    next: Box<LedgerState>,
     value: T,
 }
 
-impl<T> Pending<T> {
-    pub(super) fn new(next: Box<State>, value: T) -> Self {
+impl<T> PendingChange<T> {
+    pub(super) fn new(next: Box<LedgerState>, value: T) -> Self {
         Self { next, value }
     }
 
@@ -143,7 +143,7 @@ pub(super) const SLOTS: u16 = 256;
 
 /// The issuer of one host.
 pub struct Issuer {
-    state: Box<State>,
+    state: Box<LedgerState>,
     ca: CaKey,
     previous: Option<CaKey>,
     cluster: [u8; 32],
@@ -152,7 +152,7 @@ pub struct Issuer {
     heard_at: u64,
     /// Whether the members know a later state of this ledger. The next change catches up and clears it.
     is_behind: bool,
-    reservations: Reservations,
+    reservations: SubnetReservations,
     /// A time that has certainly passed, in Unix seconds. Tokens that had expired by then stay so, whatever the clock says.
     time_floor: u64,
 }
@@ -176,8 +176,8 @@ impl Issuer {
         config.settings.pool.sort_unstable();
         config.settings.pool.dedup();
         check(&config)?;
-        let slice = Slice::new(&config.settings.pool);
-        Ok(Self::new(State {
+        let slice = PoolSlice::new(&config.settings.pool);
+        Ok(Self::new(LedgerState {
             generation: 1,
             ca: ca.to_bytes(),
             previous: None,
@@ -199,15 +199,15 @@ impl Issuer {
     ///
     /// # Errors
     /// When it is damaged or of a newer format.
-    pub fn restore(state: &[u8]) -> Result<Self, StateError> {
-        let state = State::decode(state)?;
+    pub fn restore(state: &[u8]) -> Result<Self, LedgerStateError> {
+        let state = LedgerState::decode(state)?;
         if check(&state.config).is_err() {
-            return Err(StateError::Damaged);
+            return Err(LedgerStateError::Damaged);
         }
         Ok(Self::new(state))
     }
 
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: LedgerState) -> Self {
         Self {
             ca: CaKey::from_bytes(&state.ca),
             previous: state.previous.as_ref().map(|seed| CaKey::from_bytes(seed)),
@@ -215,7 +215,7 @@ impl Issuer {
             heard: ClusterState::default(),
             heard_at: state.generation,
             is_behind: false,
-            reservations: Reservations::default(),
+            reservations: SubnetReservations::default(),
             time_floor: 0,
             state: Box::new(state),
         }
@@ -237,8 +237,8 @@ impl Issuer {
     ///
     /// # Errors
     /// When another change was committed in the meantime. This one is then discarded.
-    pub fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, StaleError> {
-        let Pending { next, value } = pending;
+    pub fn commit<T>(&mut self, pending: PendingChange<T>) -> Result<T, StaleError> {
+        let PendingChange { next, value } = pending;
         if next.generation != self.state.generation + 1 || next.slots.0 != self.state.slots.0 {
             return Err(StaleError);
         }
@@ -253,7 +253,7 @@ impl Issuer {
     }
 
     /// Sets the subnets that the cluster's file keeps for hosts.
-    pub fn set_reservations(&mut self, reservations: Reservations) {
+    pub fn set_reservations(&mut self, reservations: SubnetReservations) {
         self.reservations = reservations;
     }
 
@@ -294,7 +294,7 @@ impl Issuer {
 
     /// The unallocated part of its slice.
     #[must_use]
-    pub fn slice(&self) -> &Slice {
+    pub fn slice(&self) -> &PoolSlice {
         &self.state.slice
     }
 
@@ -302,8 +302,8 @@ impl Issuer {
     #[must_use]
     pub fn room(&self) -> u64 {
         let config = &self.state.config;
-        let in_pool = |family: Family| config.settings.pool.iter().any(|pool| Family::of(pool) == family);
-        let families = [(Family::V4, config.subnet_v4), (Family::V6, config.subnet_v6)];
+        let in_pool = |family: AddressFamily| config.settings.pool.iter().any(|pool| AddressFamily::of(pool) == family);
+        let families = [(AddressFamily::V4, config.subnet_v4), (AddressFamily::V6, config.subnet_v6)];
         let in_use = families.into_iter().filter(|(family, _)| in_pool(*family));
         let left = self.beside_others(&mut self.state.clone(), |state| {
             in_use.map(|(family, len)| state.slice.count(family, len)).min()
@@ -325,7 +325,7 @@ impl Issuer {
     /// Every token of the ledger.
     #[must_use]
     pub fn tokens(&self) -> Vec<TokenView> {
-        let view = |(id, entry): (&TokenId, &Entry)| TokenView {
+        let view = |(id, entry): (&TokenId, &TokenEntry)| TokenView {
             id: *id,
             uses_left: entry.uses_left,
             expires: entry.expires,
@@ -353,21 +353,21 @@ impl Issuer {
         name: &str,
         request: &TokenRequest,
         unix_now: u64,
-    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let mut next = self.next(unix_now);
         let signed = self.certify(&mut next, identity, name, request, unix_now)?;
-        Ok(Pending { next, value: signed })
+        Ok(PendingChange { next, value: signed })
     }
 
     /// Permanently removes a prefix from the slice, for example for static members.
     ///
     /// # Errors
     /// When it lies outside the pool.
-    pub fn reserve(&self, prefix: Prefix) -> Result<Pending<()>, IssuerError> {
+    pub fn reserve(&self, prefix: Prefix) -> Result<PendingChange<()>, IssuerError> {
         self.in_pool(&prefix)?;
         let mut next = self.next(0);
         next.slice.exclude(&prefix);
-        Ok(Pending { next, value: () })
+        Ok(PendingChange { next, value: () })
     }
 
     /// Makes a token; `random` must come from the operating system's generator.
@@ -381,19 +381,19 @@ impl Issuer {
         endpoints: &[SocketAddr],
         random: &[u8; 24],
         unix_now: u64,
-    ) -> Result<Pending<Token>, IssuerError> {
+    ) -> Result<PendingChange<Token>, IssuerError> {
         if request.has_reserved_label() {
             return Err(IssuerError::Request("the labels k8s-node, k8s-gateway and k8s-dns are for Kubernetes nodes"));
         }
         let mut next = self.next(unix_now);
         let token = self.add_token(&mut next, request, issuer, endpoints, random, unix_now)?;
-        Ok(Pending { next, value: token })
+        Ok(PendingChange { next, value: token })
     }
 
     /// Adds a token to the next state. It is redeemed with the host that has this identity and these endpoints.
     fn add_token(
         &self,
-        next: &mut State,
+        next: &mut LedgerState,
         mut request: TokenRequest,
         issuer: &IdentityPublic,
         endpoints: &[SocketAddr],
@@ -435,7 +435,7 @@ impl Issuer {
         if next.tokens.contains_key(&token.id) {
             return Err(IssuerError::Request("the token id is taken: the randomness was used before"));
         }
-        let entry = Entry {
+        let entry = TokenEntry {
             ca: token.ca,
             secret_digest: token.secret_digest(),
             uses_left: request.uses,
@@ -452,21 +452,21 @@ impl Issuer {
     ///
     /// # Errors
     /// When it is not in the ledger.
-    pub fn revoke_token(&self, id: TokenId) -> Result<Pending<()>, IssuerError> {
+    pub fn revoke_token(&self, id: TokenId) -> Result<PendingChange<()>, IssuerError> {
         let mut next = self.next(0);
         next.tokens.get_mut(&id).ok_or(IssuerError::Unknown)?.is_revoked = true;
-        Ok(Pending { next, value: () })
+        Ok(PendingChange { next, value: () })
     }
 
     /// Copies the state for the next change. A `unix_now` of 0 frees no subnets, since a fast clock would free them
     /// early.
-    pub(super) fn next(&self, unix_now: u64) -> Box<State> {
+    pub(super) fn next(&self, unix_now: u64) -> Box<LedgerState> {
         let (mut next, _) = self.followed(unix_now);
         next.generation += 1;
         next
     }
 
-    pub(super) fn state(&self) -> &State {
+    pub(super) fn state(&self) -> &LedgerState {
         &self.state
     }
 
@@ -491,7 +491,7 @@ impl Issuer {
     /// first free ones. A node gets exactly the requested ones, which the slice does not account for.
     pub(super) fn certify(
         &self,
-        next: &mut State,
+        next: &mut LedgerState,
         identity: &IdentityPublic,
         name: &str,
         request: &TokenRequest,
@@ -547,7 +547,7 @@ impl Issuer {
     }
 
     /// One subnet per family of the pool.
-    fn allocate(&self, next: &mut State, asked: &[Prefix]) -> Result<Vec<Prefix>, IssuerError> {
+    fn allocate(&self, next: &mut LedgerState, asked: &[Prefix]) -> Result<Vec<Prefix>, IssuerError> {
         let config = &self.state.config;
         let mut subnets = Vec::new();
         for prefix in asked {
@@ -564,9 +564,9 @@ impl Issuer {
             }
             subnets.push(*prefix);
         }
-        for (family, len) in [(Family::V4, config.subnet_v4), (Family::V6, config.subnet_v6)] {
-            let in_pool = config.settings.pool.iter().any(|pool| Family::of(pool) == family);
-            if in_pool && !subnets.iter().any(|subnet| Family::of(subnet) == family) {
+        for (family, len) in [(AddressFamily::V4, config.subnet_v4), (AddressFamily::V6, config.subnet_v6)] {
+            let in_pool = config.settings.pool.iter().any(|pool| AddressFamily::of(pool) == family);
+            if in_pool && !subnets.iter().any(|subnet| AddressFamily::of(subnet) == family) {
                 subnets.push(self.reservations.take_other(&mut next.slice, family, len).ok_or(IssuerError::NoSubnet)?);
             }
         }
@@ -581,7 +581,7 @@ fn is_host_name(text: &str) -> bool {
     is_label(text) && !text.contains('_')
 }
 
-fn take_serial(next: &mut State) -> Result<Serial, IssuerError> {
+fn take_serial(next: &mut LedgerState) -> Result<Serial, IssuerError> {
     let serial = Serial::new(next.slots.0.into(), next.next_serial).ok_or(IssuerError::Full("serial numbers"))?;
     next.next_serial += 1;
     Ok(serial)

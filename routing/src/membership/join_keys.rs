@@ -9,7 +9,7 @@ use overlay_wire::membership::join::JOIN_SIGNATURE_DOMAIN;
 use overlay_wire::membership::{CaId, TokenId};
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 
-use crate::crypto::{Key, diffie_hellman, first_eight, kdf, seal};
+use crate::crypto::{SymmetricKey, diffie_hellman, first_eight, kdf, seal};
 
 const JOIN_DOMAIN: &[u8] = b"overlay join v1\0";
 const JOIN_TAG_DOMAIN: &[u8] = b"overlay join tag v1\0";
@@ -33,7 +33,7 @@ impl JoinKeys {
         diffie_hellman(secret, public).map(Self)
     }
 
-    pub(crate) fn request_key(&self, transcript: &JoinTranscript<'_>) -> Key {
+    pub(crate) fn request_key(&self, transcript: &JoinTranscript<'_>) -> SymmetricKey {
         let t = transcript;
         let chain = kdf(self.0.as_bytes(), &[JOIN_DOMAIN, &t.ca.0, &t.issuer.0, &t.token.0, &t.ephemeral]);
         kdf(&chain, &[t.secret_digest])
@@ -44,7 +44,7 @@ impl JoinKeys {
         first_eight(&kdf(self.0.as_bytes(), &[JOIN_TAG_DOMAIN, ephemeral]))
     }
 
-    pub(crate) fn answer_key(&self, transcript: &JoinTranscript<'_>, joiner: HostId) -> Key {
+    pub(crate) fn answer_key(&self, transcript: &JoinTranscript<'_>, joiner: HostId) -> SymmetricKey {
         let t = transcript;
         let parts: [&[u8]; 6] = [JOIN_ACK_DOMAIN, &t.ca.0, &t.issuer.0, &t.token.0, &t.ephemeral, &joiner.0];
         kdf(&kdf(self.0.as_bytes(), &parts), &[t.secret_digest])

@@ -17,7 +17,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 use super::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use super::{Token, ca_id, verify_certificate};
 use crate::cluster::cluster_id;
-use crate::crypto::Sealed;
+use crate::crypto::SealedPayload;
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::mark::mark_nonce;
 use crate::transmit::Transmit;
@@ -134,7 +134,7 @@ impl Joiner {
             return;
         }
         let key = self.keys.answer_key(&self.transcript(), self.host);
-        let Some(content) = (Sealed { header, nonce, ciphertext }).open(&key) else { return };
+        let Some(content) = (SealedPayload { header, nonce, ciphertext }).open(&key) else { return };
         let event = match JoinAnswer::decode(&content) {
             Ok(JoinAnswer::Refused(refusal)) => JoinEvent::Refused(refusal),
             Ok(JoinAnswer::Admitted(mut admission)) if self.matches_token(&admission) => {

@@ -2,7 +2,7 @@
 //! exchange.
 //!
 //! Like the rest of the crate, this module is pure: the wall clock (`unix_now`, in seconds) and randomness are
-//! arguments. An [`Issuer`] changes only through [`Pending`] values, whose state the caller must save before it can get
+//! arguments. An [`Issuer`] changes only through [`PendingChange`] values, whose state the caller must save before it can get
 //! the reply.
 
 mod ca;
@@ -24,19 +24,25 @@ mod token;
 pub use ca::{CaKey, CertificateError, ca_id, verify_certificate};
 pub(crate) use ca::{is_older, is_signed_by, supersedes};
 pub use export::{ExportError, KdfCost};
-pub use grant_table::{CertificateSigner, GrantDifference, GrantName, GrantObstacle, GrantPlan, GrantTable, Remedy};
-pub use grants::{GrantRefusal, Taken, grants_after};
+pub use grant_table::{
+    CertificateSigner, GrantDifference, GrantName, GrantObstacle, GrantPlan, GrantRemedy, GrantTable,
+};
+pub use grants::{GrantRefusal, TakenRanges, grants_after};
 pub use issuer::{
-    ClusterState, Forgotten, Gateways, Issuer, IssuerError, JoinContext, JoinDecision, JoinSilence, Node, Noticed,
-    Pending, Reservations, StaleError, TokenEnd, TokenInUse, TokenView, distinct_name,
+    ClusterState, ForgetOutcome, GatewayAssignment, Issuer, IssuerError, JoinContext, JoinDecision, JoinSilence,
+    LedgerFindings, NodeAttributes, PendingChange, StaleError, SubnetReservations, TokenEnd, TokenInUse, TokenView,
+    distinct_name,
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
-pub use quota::Quota;
+pub use quota::SlidingWindowLimit;
 pub use recovery::RecoveryKey;
 pub use recovery_plan::{RecoveryError, RecoveryPlan};
-pub use slice::{Family, Slice};
-pub use state::{IssuerConfig, StateError, TokenRequest};
+pub use slice::{AddressFamily, PoolSlice};
+pub use state::{IssuerConfig, LedgerStateError, TokenRequest};
 pub use token::{Token, TokenError};
+
+#[doc(hidden)]
+pub use crate::former_names::membership::*;
 
 /// Validity of a certificate unless the cluster says otherwise: 30 days.
 pub const DEFAULT_VALIDITY_SECS: u64 = 30 * 24 * 3600;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 /// A sliding-window limit on the number of events per key.
 #[derive(Debug, Clone)]
-pub struct Quota {
+pub struct SlidingWindowLimit {
     limit: usize,
     span_secs: u64,
     /// The times of the events in the last span, oldest first.
     recent: BTreeMap<String, Vec<u64>>,
 }
 
-impl Quota {
+impl SlidingWindowLimit {
     /// A quota of `limit` events in `span_secs`.
     #[must_use]
     pub fn new(limit: usize, span_secs: u64) -> Self {
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn used_up_quota_returns_when_its_oldest_event_is_a_span_old() {
-        let mut quota = Quota::new(2, 100);
+        let mut quota = SlidingWindowLimit::new(2, 100);
         quota.count("a", 1000);
         assert_eq!(quota.wait_secs("a", 1000), None);
         quota.count("a", 1030);

@@ -1,6 +1,6 @@
 //! The slice of the pool that one issuer may allocate from: its free blocks and its allocations.
 //!
-//! A block leaves the free list once and comes back only through [`Slice::release`]. Splitting a slice for another issuer
+//! A block leaves the free list once and comes back only through [`PoolSlice::release`]. Splitting a slice for another issuer
 //! moves blocks: the two parts are disjoint and together they are the whole.
 
 use std::collections::BTreeSet;
@@ -10,11 +10,11 @@ use overlay_wire::prefix::{mask, to_bits};
 
 /// Free blocks, each a prefix. Blocks never overlap, and two halves of one prefix are always merged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Slice {
+pub struct PoolSlice {
     free: BTreeSet<Prefix>,
 }
 
-impl Slice {
+impl PoolSlice {
     /// A slice of whole prefixes; overlapping ones count once.
     #[must_use]
     pub fn new(prefixes: &[Prefix]) -> Self {
@@ -30,7 +30,7 @@ impl Slice {
 
     /// The number of free blocks of this length in one family.
     #[must_use]
-    pub fn count(&self, family: Family, len: u8) -> u128 {
+    pub fn count(&self, family: AddressFamily, len: u8) -> u128 {
         self.of(family)
             .filter(|block| block.len() <= len)
             .map(|block| 1u128.checked_shl(u32::from(len - block.len())).unwrap_or(u128::MAX))
@@ -45,7 +45,7 @@ impl Slice {
 
     /// Allocates a block of this length from the smallest free block that fits, choosing the first if there are
     /// several.
-    pub fn take(&mut self, family: Family, len: u8) -> Option<Prefix> {
+    pub fn take(&mut self, family: AddressFamily, len: u8) -> Option<Prefix> {
         let block = self
             .of(family)
             .filter(|block| block.len() <= len)
@@ -102,7 +102,7 @@ impl Slice {
     #[must_use]
     pub fn split(&mut self, lens: (u8, u8)) -> Self {
         let mut other = Self::default();
-        for (family, len) in [(Family::V4, lens.0), (Family::V6, lens.1)] {
+        for (family, len) in [(AddressFamily::V4, lens.0), (AddressFamily::V6, lens.1)] {
             let mut blocks: Vec<Prefix> = self.of(family).filter(|block| block.len() <= len).collect();
             blocks.sort_by_key(|block| (block.len(), *block));
             let mut given = 0u128;
@@ -136,8 +136,8 @@ impl Slice {
         self.free.is_empty()
     }
 
-    fn of(&self, family: Family) -> impl Iterator<Item = Prefix> + '_ {
-        self.free.iter().copied().filter(move |block| Family::of(block) == family)
+    fn of(&self, family: AddressFamily) -> impl Iterator<Item = Prefix> + '_ {
+        self.free.iter().copied().filter(move |block| AddressFamily::of(block) == family)
     }
 
     fn covering(&self, prefix: &Prefix) -> Option<Prefix> {
@@ -149,14 +149,14 @@ impl Slice {
 
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum AddressFamily {
     /// IPv4.
     V4,
     /// IPv6.
     V6,
 }
 
-impl Family {
+impl AddressFamily {
     /// The family of a prefix.
     #[must_use]
     pub fn of(prefix: &Prefix) -> Self {

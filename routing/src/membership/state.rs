@@ -14,7 +14,7 @@ use overlay_wire::membership::{CaId, ClusterSettings, Labels, Rights, Serial, Si
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
-use super::Slice;
+use super::PoolSlice;
 use crate::lists::{list, put_list};
 
 const MAGIC: &[u8; 4] = b"OVIS";
@@ -56,7 +56,7 @@ pub struct TokenRequest {
 
 /// Why a saved state was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum StateError {
+pub enum LedgerStateError {
     /// It is truncated or corrupted.
     #[error("the issuer's state is damaged")]
     Damaged,
@@ -67,7 +67,7 @@ pub enum StateError {
 
 /// A token in the ledger; the secret itself is not kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct TokenEntry {
     pub(super) ca: CaId,
     pub(super) secret_digest: Zeroizing<[u8; 32]>,
     pub(super) uses_left: u32,
@@ -79,7 +79,7 @@ pub(super) struct Entry {
 
 /// Everything an issuer knows.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct LedgerState {
     pub(super) generation: u64,
     /// Seeds of the authority that signs, and of the one before during a rotation.
     pub(super) ca: Zeroizing<[u8; 32]>,
@@ -89,8 +89,8 @@ pub(super) struct State {
     /// This issuer's slot, and the end of the range of slots that it may export.
     pub(super) slots: (u8, u16),
     pub(super) next_serial: u64,
-    pub(super) slice: Slice,
-    pub(super) tokens: BTreeMap<TokenId, Entry>,
+    pub(super) slice: PoolSlice,
+    pub(super) tokens: BTreeMap<TokenId, TokenEntry>,
     pub(super) issued: BTreeMap<HostId, SignedCertificate>,
     /// Subnets out of this slice, by host.
     pub(super) given: BTreeMap<HostId, Vec<Prefix>>,
@@ -101,7 +101,7 @@ pub(super) struct State {
     pub(super) exports: u32,
 }
 
-impl State {
+impl LedgerState {
     pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
         // Allocate up front: a growing buffer would leave copies of the secret behind.
         let capacity = 4096
@@ -145,21 +145,21 @@ impl State {
         out
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, StateError> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, LedgerStateError> {
         if bytes.get(..MAGIC.len()) != Some(MAGIC) {
-            return Err(StateError::Damaged);
+            return Err(LedgerStateError::Damaged);
         }
         match bytes.get(MAGIC.len()) {
             Some(&FORMAT) => {}
-            Some(&format) if format > FORMAT => return Err(StateError::Newer(format)),
-            _ => return Err(StateError::Damaged),
+            Some(&format) if format > FORMAT => return Err(LedgerStateError::Newer(format)),
+            _ => return Err(LedgerStateError::Damaged),
         }
-        let at = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(StateError::Damaged)?;
+        let at = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(LedgerStateError::Damaged)?;
         let (content, sum) = bytes.split_at(at);
         if content.len() <= MAGIC.len() || checksum(content) != sum {
-            return Err(StateError::Damaged);
+            return Err(LedgerStateError::Damaged);
         }
-        Self::decode_content(&content[MAGIC.len() + 1..]).map_err(|_| StateError::Damaged)
+        Self::decode_content(&content[MAGIC.len() + 1..]).map_err(|_| LedgerStateError::Damaged)
     }
 
     fn decode_content(content: &[u8]) -> Result<Self, DecodeError> {
@@ -181,7 +181,7 @@ impl State {
         };
         let slots = (reader.u8("slot")?, reader.u16("last slot")?);
         let next_serial = reader.u64("next serial")?;
-        let slice = Slice::new(&list(reader, |reader| reader.prefix("free block"))?);
+        let slice = PoolSlice::new(&list(reader, |reader| reader.prefix("free block"))?);
         let tokens = list(reader, token)?.into_iter().collect();
         let issued: Vec<(HostId, SignedCertificate)> = list(reader, |reader| {
             let held = certificate(reader)?;
@@ -219,7 +219,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     Blake2s256::new().chain_update(CHECKSUM_DOMAIN).chain_update(bytes).finalize().into()
 }
 
-fn put_token(out: &mut Vec<u8>, (id, entry): (&TokenId, &Entry)) {
+fn put_token(out: &mut Vec<u8>, (id, entry): (&TokenId, &TokenEntry)) {
     out.extend_from_slice(&id.0);
     out.extend_from_slice(&entry.ca.0);
     out.extend_from_slice(&*entry.secret_digest);
@@ -241,7 +241,7 @@ fn put_token(out: &mut Vec<u8>, (id, entry): (&TokenId, &Entry)) {
     });
 }
 
-fn token(reader: &mut Reader<'_>) -> Result<(TokenId, Entry), DecodeError> {
+fn token(reader: &mut Reader<'_>) -> Result<(TokenId, TokenEntry), DecodeError> {
     let flag = |reader: &mut Reader<'_>, field| match reader.u8(field)? {
         0 => Ok(false),
         1 => Ok(true),
@@ -266,5 +266,5 @@ fn token(reader: &mut Reader<'_>) -> Result<(TokenId, Entry), DecodeError> {
     let redeemed = list(reader, |reader| Ok((reader.host_id("host")?, Serial(reader.u64("serial")?))))?;
     let request = TokenRequest { uses, ttl_secs, labels, rights, name, subnets, allow };
     let redeemed = redeemed.into_iter().collect();
-    Ok((id, Entry { ca, secret_digest, uses_left, expires, is_revoked, request, redeemed }))
+    Ok((id, TokenEntry { ca, secret_digest, uses_left, expires, is_revoked, request, redeemed }))
 }

@@ -224,7 +224,7 @@ fn full_ledger_forgets_tokens_that_admit_nobody_any_more() {
     let decision = bench.ask(&joiner(&used, 1, "h1").1, NOW);
     bench.commit_join(decision);
     let open = bench.invite(for_a_day(), 2);
-    let mut state = state::State::decode(&bench.issuer.state_bytes()).expect("whole");
+    let mut state = state::LedgerState::decode(&bench.issuer.state_bytes()).expect("whole");
     let entry = state.tokens[&open.id].clone();
     state.tokens.extend((0..1022u64).map(|n| (TokenId(n.to_be_bytes()), entry.clone())));
     bench.issuer = Issuer::restore(&state.encode()).expect("whole");
@@ -379,7 +379,7 @@ fn joiner_believes_only_the_authority_in_its_token() {
     let mut real = Bench::new(&["10.42.0.0/16"]);
     let token = real.invite(request(5), 1);
     // A false authority on the true issuer's host: it has the identity key and the ledger, and another authority's key.
-    let mut state = state::State::decode(&real.issuer.state_bytes()).expect("whole");
+    let mut state = state::LedgerState::decode(&real.issuer.state_bytes()).expect("whole");
     state.ca = zeroize::Zeroizing::new([0xbb; 32]);
     let entry = state.tokens.get_mut(&token.id).expect("invited");
     let pinned = entry.ca;
@@ -390,7 +390,7 @@ fn joiner_believes_only_the_authority_in_its_token() {
     assert_eq!(refusal(&bench.ask(&datagram, NOW)), Some(JoinRefusal::Revoked), "it knows no such authority");
     // Even if it claims the pinned id, it cannot present the matching key.
     bench.issuer = {
-        let mut state = state::State::decode(&bench.issuer.state_bytes()).expect("whole");
+        let mut state = state::LedgerState::decode(&bench.issuer.state_bytes()).expect("whole");
         let other = bench.issuer.ca();
         state.tokens.get_mut(&token.id).expect("invited").ca = other;
         Issuer::restore(&state.encode()).expect("whole")
@@ -570,7 +570,7 @@ fn every_damaged_state_is_refused_and_a_newer_one_named() {
     let again = Issuer::restore(&state).expect("whole");
     assert_eq!(*again.state_bytes(), *state);
     for len in 0..state.len() {
-        assert_eq!(Issuer::restore(&state[..len]).err(), Some(StateError::Damaged), "cut to {len}");
+        assert_eq!(Issuer::restore(&state[..len]).err(), Some(LedgerStateError::Damaged), "cut to {len}");
     }
     for at in 0..state.len() {
         let mut bytes = state.to_vec();
@@ -579,7 +579,7 @@ fn every_damaged_state_is_refused_and_a_newer_one_named() {
     }
     let mut newer = state.to_vec();
     newer[4] = 2;
-    assert_eq!(Issuer::restore(&newer).err(), Some(StateError::Newer(2)));
+    assert_eq!(Issuer::restore(&newer).err(), Some(LedgerStateError::Newer(2)));
 }
 
 #[test]
@@ -765,9 +765,9 @@ proptest! {
     #[test]
     fn slice_stays_a_partition(cuts in proptest::collection::vec((16u8..=26, any::<u16>(), any::<bool>()), 1..40)) {
         let whole = prefix("10.42.0.0/16");
-        let mut slice = Slice::new(&[whole]);
+        let mut slice = PoolSlice::new(&[whole]);
         let mut taken: Vec<Prefix> = Vec::new();
-        let mut given = Slice::default();
+        let mut given = PoolSlice::default();
         for (len, third, back) in cuts {
             let address = std::net::IpAddr::from([10, 42, (third >> 8) as u8, third as u8]);
             let requested = Prefix::truncating(address, len).expect("fits");
@@ -783,7 +783,7 @@ proptest! {
                     if third % 5 == 0 && given.is_empty() {
                         given = slice.split((26, 64));
                     }
-                    if let Some(block) = slice.take(Family::V4, len) { taken.push(block); }
+                    if let Some(block) = slice.take(AddressFamily::V4, len) { taken.push(block); }
                 }
             }
             let mut all: Vec<Prefix> = slice.free().chain(given.free()).chain(taken.iter().copied()).collect();

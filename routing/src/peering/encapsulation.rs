@@ -13,7 +13,7 @@ use crate::gossip::MemberView;
 
 /// The properties of this host's underlay that restrict plain encapsulations.
 #[derive(Debug, Clone, Copy)]
-pub struct Underlay<'a> {
+pub struct UnderlayInfo<'a> {
     /// The addresses between which packets may travel unencrypted.
     pub trusted: &'a [Prefix],
     /// Whether a tunnel device of the kernel would receive plain packets too.
@@ -23,14 +23,14 @@ pub struct Underlay<'a> {
 /// Decides which peers may exchange plain packets with this host.
 #[derive(Debug)]
 pub struct PlainRules<'a> {
-    underlay: Underlay<'a>,
+    underlay: UnderlayInfo<'a>,
     /// Addresses from which more than one member answers: plain packets from them cannot be told apart.
     shared_sources: BTreeSet<IpAddr>,
 }
 
 /// The state of the negotiation with one member.
 #[derive(Debug, Clone, Copy)]
-pub struct Negotiation {
+pub struct PlainNegotiation {
     /// The encapsulation that this host's configuration asks for.
     pub wanted: Encapsulation,
     /// The source address of the kernel's route to the member; `None` without a route.
@@ -58,7 +58,7 @@ pub struct PlainPath {
 
 /// The decision about one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Choice {
+pub struct EncapsulationChoice {
     /// The status for gossip to send to the member.
     pub status: PlainStatus,
     /// The plain packets that are accepted from it. WireGuard is always accepted.
@@ -70,7 +70,7 @@ pub struct Choice {
 impl<'a> PlainRules<'a> {
     /// Makes the rules from the underlay and the validated source address of every member that has one.
     #[must_use]
-    pub fn new(underlay: Underlay<'a>, validated_sources: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub fn new(underlay: UnderlayInfo<'a>, validated_sources: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut seen = BTreeSet::new();
         let shared_sources = validated_sources.into_iter().filter(|source| !seen.insert(*source)).collect();
         Self { underlay, shared_sources }
@@ -85,8 +85,8 @@ impl<'a> PlainRules<'a> {
 
     /// Decides what to tell a member, what to accept from it, and how to send to it.
     #[must_use]
-    pub fn choose(&self, negotiation: &Negotiation) -> Choice {
-        let wireguard = |status| Choice { status, inbound: None, outbound: None };
+    pub fn choose(&self, negotiation: &PlainNegotiation) -> EncapsulationChoice {
+        let wireguard = |status| EncapsulationChoice { status, inbound: None, outbound: None };
         let status = match negotiation.wanted {
             _ if self.underlay.has_kernel_tunnels => return wireguard(PlainStatus::Refused),
             Encapsulation::Wireguard => return wireguard(PlainStatus::Refused),
@@ -107,11 +107,15 @@ impl<'a> PlainRules<'a> {
         };
         let path = PlainPath { encapsulation: negotiation.wanted.max(theirs), local, remote };
         // Sending waits until the member has heard this host ask, because only then does it accept plain packets.
-        Choice { status, inbound: Some(path), outbound: (negotiation.acknowledged == status).then_some(path) }
+        EncapsulationChoice {
+            status,
+            inbound: Some(path),
+            outbound: (negotiation.acknowledged == status).then_some(path),
+        }
     }
 }
 
-impl Negotiation {
+impl PlainNegotiation {
     /// Takes the member's part of the negotiation from what gossip knows about it.
     #[must_use]
     pub fn with_member(
@@ -131,7 +135,7 @@ impl Negotiation {
     }
 }
 
-impl Choice {
+impl EncapsulationChoice {
     /// The encapsulation in which packets are sent.
     #[must_use]
     pub fn encapsulation(&self) -> Encapsulation {
@@ -150,7 +154,7 @@ mod tests {
     const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     const REMOTE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 9));
     const UNTRUSTED: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
-    const AGREED: Negotiation = Negotiation {
+    const AGREED: PlainNegotiation = PlainNegotiation {
         wanted: Gre,
         route_source: Some(LOCAL),
         gossip_source: None,
@@ -158,14 +162,15 @@ mod tests {
         theirs: PlainStatus::Gre,
         acknowledged: PlainStatus::Gre,
     };
-    const REFUSED: Choice = Choice { status: PlainStatus::Refused, inbound: None, outbound: None };
+    const REFUSED: EncapsulationChoice =
+        EncapsulationChoice { status: PlainStatus::Refused, inbound: None, outbound: None };
 
     fn trusted() -> [Prefix; 1] {
         ["192.0.2.0/24".parse().unwrap()]
     }
 
-    fn choose(negotiation: Negotiation) -> Choice {
-        PlainRules::new(Underlay { trusted: &trusted(), has_kernel_tunnels: false }, [REMOTE]).choose(&negotiation)
+    fn choose(negotiation: PlainNegotiation) -> EncapsulationChoice {
+        PlainRules::new(UnderlayInfo { trusted: &trusted(), has_kernel_tunnels: false }, [REMOTE]).choose(&negotiation)
     }
 
     #[test]
@@ -173,7 +178,7 @@ mod tests {
         let kinds = [(Ipip, PlainStatus::Ipip), (Gre, PlainStatus::Gre), (Wireguard, PlainStatus::Refused)];
         for (wanted, status) in kinds {
             for (other, theirs) in kinds.into_iter().chain([(Wireguard, PlainStatus::Unknown)]) {
-                let choice = choose(Negotiation { wanted, theirs, acknowledged: status, ..AGREED });
+                let choice = choose(PlainNegotiation { wanted, theirs, acknowledged: status, ..AGREED });
                 assert_eq!((choice.status, choice.encapsulation()), (status, wanted.max(other)));
                 assert_eq!(choice.inbound, choice.outbound);
             }
@@ -183,7 +188,7 @@ mod tests {
     #[test]
     fn member_that_has_not_heard_the_request_gets_wireguard_and_may_send_plain() {
         for acknowledged in [PlainStatus::Unknown, PlainStatus::Refused, PlainStatus::Ipip] {
-            let choice = choose(Negotiation { acknowledged, ..AGREED });
+            let choice = choose(PlainNegotiation { acknowledged, ..AGREED });
             assert_eq!(choice.inbound, Some(PlainPath { encapsulation: Gre, local: LOCAL, remote: REMOTE }));
             assert_eq!(choice.encapsulation(), Wireguard);
         }
@@ -191,15 +196,15 @@ mod tests {
 
     #[test]
     fn missing_route_or_validated_source_leaves_the_status_unknown() {
-        let unknown = Choice { status: PlainStatus::Unknown, ..REFUSED };
-        assert_eq!(choose(Negotiation { validated_source: None, ..AGREED }), unknown);
-        assert_eq!(choose(Negotiation { route_source: None, gossip_source: Some(LOCAL), ..AGREED }), unknown);
+        let unknown = EncapsulationChoice { status: PlainStatus::Unknown, ..REFUSED };
+        assert_eq!(choose(PlainNegotiation { validated_source: None, ..AGREED }), unknown);
+        assert_eq!(choose(PlainNegotiation { route_source: None, gossip_source: Some(LOCAL), ..AGREED }), unknown);
     }
 
     #[test]
     fn plain_packets_leave_from_the_address_by_which_the_member_knows_this_host() {
         let local = |gossip_source, kernel| {
-            let choice = choose(Negotiation { gossip_source, route_source: Some(kernel), ..AGREED });
+            let choice = choose(PlainNegotiation { gossip_source, route_source: Some(kernel), ..AGREED });
             (choice.status, choice.outbound.map(|path| path.local))
         };
         assert_eq!(local(Some(LOCAL), UNTRUSTED), (PlainStatus::Gre, Some(LOCAL)));
@@ -210,9 +215,10 @@ mod tests {
 
     #[test]
     fn untrusted_or_shared_address_is_refused() {
-        assert_eq!(choose(Negotiation { validated_source: Some(UNTRUSTED), ..AGREED }), REFUSED);
+        assert_eq!(choose(PlainNegotiation { validated_source: Some(UNTRUSTED), ..AGREED }), REFUSED);
         let trusted = trusted();
-        let rules = PlainRules::new(Underlay { trusted: &trusted, has_kernel_tunnels: false }, [REMOTE, LOCAL, REMOTE]);
+        let rules =
+            PlainRules::new(UnderlayInfo { trusted: &trusted, has_kernel_tunnels: false }, [REMOTE, LOCAL, REMOTE]);
         assert_eq!(rules.choose(&AGREED), REFUSED);
         assert!(rules.allows(LOCAL, REMOTE), "a foreign peer may be at that address");
     }
@@ -220,9 +226,9 @@ mod tests {
     #[test]
     fn kernel_tunnel_rules_out_plain_packets() {
         let trusted = trusted();
-        let rules = PlainRules::new(Underlay { trusted: &trusted, has_kernel_tunnels: true }, []);
+        let rules = PlainRules::new(UnderlayInfo { trusted: &trusted, has_kernel_tunnels: true }, []);
         assert_eq!(rules.choose(&AGREED), REFUSED);
-        assert_eq!(rules.choose(&Negotiation { validated_source: None, ..AGREED }), REFUSED);
+        assert_eq!(rules.choose(&PlainNegotiation { validated_source: None, ..AGREED }), REFUSED);
         assert!(!rules.allows(LOCAL, REMOTE));
     }
 }

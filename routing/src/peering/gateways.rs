@@ -14,7 +14,7 @@ use overlay_wire::{HostId, Prefix};
 
 /// A node that translates Service addresses for members outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gateway {
+pub struct ServiceGateway {
     /// The node.
     pub host: HostId,
     /// Its name.
@@ -27,7 +27,7 @@ pub struct Gateway {
     pub dns: Option<IpAddr>,
 }
 
-impl Gateway {
+impl ServiceGateway {
     /// The gateway that a certificate describes, if it is a gateway's.
     #[must_use]
     pub fn of(host: HostId, certificate: &Certificate, pool: &[Prefix]) -> Option<Self> {
@@ -74,7 +74,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn gateway(number: u8, labels: &[(&str, &str)]) -> Option<Gateway> {
+    fn gateway(number: u8, labels: &[(&str, &str)]) -> Option<ServiceGateway> {
         let serial = Serial::new(0, 1).unwrap();
         let certificate = Certificate {
             ca: CaId([0; 16]),
@@ -91,13 +91,14 @@ mod tests {
             not_before: 0,
             not_after: 1,
         };
-        Gateway::of(HostId([number; 16]), &certificate, &[prefix("10.42.0.0/16")])
+        ServiceGateway::of(HostId([number; 16]), &certificate, &[prefix("10.42.0.0/16")])
     }
 
     #[test]
     fn gateway_keeps_translating_the_granted_part_of_a_widened_range() {
         let ranges = ["10.96.0.0/16", "10.200.0.0/16"].map(prefix).to_vec();
-        let gateway = Gateway { host: HostId([0; 16]), name: String::new(), ranges, domain: String::new(), dns: None };
+        let gateway =
+            ServiceGateway { host: HostId([0; 16]), name: String::new(), ranges, domain: String::new(), dns: None };
         let tables = ["10.96.0.0/12", "10.200.0.0/24", "10.201.0.0/24"].map(prefix);
         assert_eq!(gateway.granted_parts(&tables).collect::<Vec<_>>(), ["10.96.0.0/16", "10.200.0.0/24"].map(prefix));
     }
@@ -113,9 +114,10 @@ mod tests {
 
     #[test]
     fn member_changes_its_gateway_only_when_that_fails() {
-        let all: Vec<Gateway> = (1..=3).filter_map(|n| gateway(n, &[(GATEWAY_LABEL, "cluster.local")])).collect();
+        let all: Vec<ServiceGateway> =
+            (1..=3).filter_map(|n| gateway(n, &[(GATEWAY_LABEL, "cluster.local")])).collect();
         let choose = |own, current, down: &[HostId]| {
-            Gateway::choose(&all, HostId([own; 16]), current, |host| !down.contains(&host)).unwrap().host
+            ServiceGateway::choose(&all, HostId([own; 16]), current, |host| !down.contains(&host)).unwrap().host
         };
         let first = choose(9, None, &[]);
         let second = choose(9, Some(first), &[first]);

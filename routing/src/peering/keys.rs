@@ -18,7 +18,7 @@ pub type WireguardKey = [u8; 32];
 
 /// The peer that holds each key.
 #[derive(Debug, Default)]
-pub struct KeyOwners<'a>(BTreeMap<WireguardKey, Claim<'a>>);
+pub struct KeyOwners<'a>(BTreeMap<WireguardKey, KeyClaim<'a>>);
 
 impl<'a> KeyOwners<'a> {
     /// Decides between all claims. `foreign` has the name and key of each foreign peer; `members` has each member with the key of
@@ -40,12 +40,12 @@ impl<'a> KeyOwners<'a> {
     ) -> Self {
         let mut owners = Self::default();
         for (name, key) in foreign {
-            owners.insert(key, Claim::foreign(name));
+            owners.insert(key, KeyClaim::foreign(name));
         }
         for (view, tunnel_key) in members {
             let Some(key) = view.host_record.as_ref().map(|record| record.wireguard_key) else { continue };
             let has_tunnel = tunnel_key == Some(key);
-            owners.insert(key, Claim { is_proven: is_proven(view.host), has_tunnel, ..Claim::member(view) });
+            owners.insert(key, KeyClaim { is_proven: is_proven(view.host), has_tunnel, ..KeyClaim::member(view) });
         }
         owners
     }
@@ -56,7 +56,7 @@ impl<'a> KeyOwners<'a> {
         self.0.get(key).filter(|owner| owner.host != Some(member)).map(|owner| owner.name)
     }
 
-    fn insert(&mut self, key: WireguardKey, claim: Claim<'a>) {
+    fn insert(&mut self, key: WireguardKey, claim: KeyClaim<'a>) {
         match self.0.entry(key) {
             Entry::Vacant(entry) => _ = entry.insert(claim),
             Entry::Occupied(mut entry) if claim.wins_over(entry.get()) => _ = entry.insert(claim),
@@ -67,7 +67,7 @@ impl<'a> KeyOwners<'a> {
 
 /// A peer that claims a key.
 #[derive(Debug, Clone, Copy)]
-struct Claim<'a> {
+struct KeyClaim<'a> {
     name: &'a str,
     /// `None` for a foreign peer, whose key comes from this host's configuration.
     host: Option<HostId>,
@@ -81,7 +81,7 @@ struct Claim<'a> {
     address: Option<IpAddr>,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> KeyClaim<'a> {
     fn foreign(name: &'a str) -> Self {
         Self { name, host: None, is_proven: false, has_tunnel: true, has_left: false, address: None }
     }
@@ -119,13 +119,13 @@ mod tests {
 
     const KEY: WireguardKey = [7; 32];
 
-    fn member(name: &str, id: u8) -> Claim<'_> {
+    fn member(name: &str, id: u8) -> KeyClaim<'_> {
         let address = Some(IpAddr::from([192, 0, 2, id]));
-        Claim { name, host: Some(HostId([id; 16])), is_proven: false, has_tunnel: false, has_left: false, address }
+        KeyClaim { name, host: Some(HostId([id; 16])), is_proven: false, has_tunnel: false, has_left: false, address }
     }
 
     /// The key's owner, which must not depend on the order of the claims.
-    fn owner<'a>(one: Claim<'a>, other: Claim<'a>) -> &'a str {
+    fn owner<'a>(one: KeyClaim<'a>, other: KeyClaim<'a>) -> &'a str {
         let names = [[one, other], [other, one]].map(|order| {
             let mut owners = KeyOwners::default();
             order.into_iter().for_each(|claim| owners.insert(KEY, claim));
@@ -142,31 +142,35 @@ mod tests {
 
     #[test]
     fn key_stays_with_the_member_whose_tunnel_has_it() {
-        let victim = Claim { has_tunnel: true, ..member("victim", 2) };
+        let victim = KeyClaim { has_tunnel: true, ..member("victim", 2) };
         assert_eq!(owner(victim, member("thief", 1)), "victim");
-        assert_eq!(owner(Claim { has_left: true, ..victim }, member("thief", 1)), "victim", "while it restarts");
+        assert_eq!(owner(KeyClaim { has_left: true, ..victim }, member("thief", 1)), "victim", "while it restarts");
     }
 
     #[test]
     fn without_a_tunnel_the_lower_host_has_the_key_and_foreign_peers_come_first() {
         assert_eq!(owner(member("high", 2), member("low", 1)), "low");
-        assert_eq!(owner(Claim { has_tunnel: true, ..member("low", 1) }, Claim::foreign("router")), "router");
+        assert_eq!(owner(KeyClaim { has_tunnel: true, ..member("low", 1) }, KeyClaim::foreign("router")), "router");
     }
 
     #[test]
     fn proof_beats_a_tunnel_a_lower_id_and_a_shared_address() {
-        let victim = Claim { is_proven: true, has_left: true, ..member("victim", 2) };
-        let thief = Claim { has_tunnel: true, address: victim.address, ..member("thief", 1) };
+        let victim = KeyClaim { is_proven: true, has_left: true, ..member("victim", 2) };
+        let thief = KeyClaim { has_tunnel: true, address: victim.address, ..member("thief", 1) };
         assert_eq!(owner(victim, thief), "victim");
-        assert_eq!(owner(victim, Claim { is_proven: true, name: "again", ..thief }), "again");
-        assert_eq!(owner(victim, Claim::foreign("router")), "router");
+        assert_eq!(owner(victim, KeyClaim { is_proven: true, name: "again", ..thief }), "again");
+        assert_eq!(owner(victim, KeyClaim::foreign("router")), "router");
     }
 
     #[test]
     fn host_that_joins_again_keeps_its_key() {
-        let before = Claim { has_tunnel: true, has_left: true, ..member("before", 1) };
-        let again = Claim { address: before.address, ..member("again", 2) };
+        let before = KeyClaim { has_tunnel: true, has_left: true, ..member("before", 1) };
+        let again = KeyClaim { address: before.address, ..member("again", 2) };
         assert_eq!(owner(before, again), "again");
-        assert_eq!(owner(Claim { has_left: false, ..before }, again), "before", "a member that has not left keeps it");
+        assert_eq!(
+            owner(KeyClaim { has_left: false, ..before }, again),
+            "before",
+            "a member that has not left keeps it"
+        );
     }
 }

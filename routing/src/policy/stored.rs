@@ -10,7 +10,7 @@ use overlay_wire::definition::{Branch, Content, Key, Kind, Version};
 use overlay_wire::membership::{PolicyDocument, PolicyMade};
 
 use super::{ClusterPolicy, PastPolicy};
-use crate::definitions::{Definitions, Entry, TrialStage, Verdict};
+use crate::definitions::{DefinitionEntry, Definitions, TrialStage, TrialVerdict};
 
 /// The document that a removed policy stands for.
 pub(crate) const NO_POLICY: &str = "overlay policy 1\nmade rollback 0\nrules none\n\n";
@@ -48,7 +48,7 @@ pub fn content(document: &str) -> Content {
 
 /// Returns the policy of a version. The stored hash is not trusted.
 #[must_use]
-pub fn read(entry: &Entry) -> ClusterPolicy {
+pub fn read(entry: &DefinitionEntry) -> ClusterPolicy {
     let version = entry.version();
     let document = match version.content.text.as_deref() {
         Some(text) => text.split_once('\n').map_or(text, |(_, document)| document),
@@ -83,12 +83,12 @@ pub fn rules(content: &Content) -> Option<String> {
 
 /// Returns the content that ends a version's trial.
 #[must_use]
-pub fn verdict_content(entry: &Entry, verdict: Verdict) -> Option<Content> {
+pub fn verdict_content(entry: &DefinitionEntry, verdict: TrialVerdict) -> Option<Content> {
     let PolicyDocument { rules, trial, .. } = PolicyDocument::parse(&read(entry).text).ok()?;
     let (made, rules) = match (verdict, trial?.previous) {
-        (Verdict::Confirm, _) => (PolicyMade::Confirmed(entry.version().rank), rules),
-        (Verdict::Rollback, Some(previous)) => (PolicyMade::RolledBack(previous.revision), Some(previous.rules)),
-        (Verdict::Rollback, None) => (PolicyMade::RolledBack(0), None),
+        (TrialVerdict::Confirm, _) => (PolicyMade::Confirmed(entry.version().rank), rules),
+        (TrialVerdict::Rollback, Some(previous)) => (PolicyMade::RolledBack(previous.revision), Some(previous.rules)),
+        (TrialVerdict::Rollback, None) => (PolicyMade::RolledBack(0), None),
     };
     Some(content(&PolicyDocument { made, rules, trial: None }.emit().ok()?))
 }

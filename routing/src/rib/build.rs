@@ -15,8 +15,8 @@ use overlay_wire::gossip::{Grant, GrantKind, RouteAnnouncement};
 use overlay_wire::membership::Serial;
 use overlay_wire::{HostId, Prefix};
 
-use super::{Claim, ClaimSource, MAX_PREFIXES_PER_OWNER, Refusal, Rib, Rule};
-use crate::ownership::{Owner, OwnerTable};
+use super::{ClaimRefusal, ClaimSource, ConflictRule, MAX_PREFIXES_PER_OWNER, Rib, RouteClaim};
+use crate::ownership::{OwnerTable, PrefixOwner};
 
 /// The prefixes of one foreign peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,7 +106,7 @@ impl Rib {
         let mut claims = collect(input);
         claims.sort_by_key(rank);
         claims.dedup_by(|later, earlier| later.owner == earlier.owner && later.prefix == earlier.prefix);
-        let mut in_use = InUse::default();
+        let mut in_use = ClaimsInUse::default();
         for claim in &mut claims {
             if claim.refusal.is_none() {
                 match conflict(&in_use, claim) {
@@ -132,9 +132,9 @@ impl Rib {
 }
 
 /// Decides between the gateways of each network. `claims` are in rank order, and the first gateway has won so far.
-fn choose_gateways(claims: &mut [Claim], input: &RibInput) {
+fn choose_gateways(claims: &mut [RouteClaim], input: &RibInput) {
     let is_explicit = |grant: &Grant| grant.kind() == GrantKind::Explicit;
-    let is_gateway = |claim: &Claim| match claim.source {
+    let is_gateway = |claim: &RouteClaim| match claim.source {
         ClaimSource::RoutesRecord { .. } => claim.grant.as_ref().is_some_and(is_explicit),
         ClaimSource::OwnAnnouncement => input
             .own_grants
@@ -142,26 +142,29 @@ fn choose_gateways(claims: &mut [Claim], input: &RibInput) {
             .is_none_or(|own| own.iter().any(|it| is_explicit(it) && it.permits(&claim.prefix))),
         _ => false,
     };
-    let mut networks: BTreeMap<Prefix, Vec<&mut Claim>> = BTreeMap::new();
+    let mut networks: BTreeMap<Prefix, Vec<&mut RouteClaim>> = BTreeMap::new();
     for claim in claims.iter_mut().filter(|claim| is_gateway(claim)) {
         let first = networks.get(&claim.prefix).and_then(|gateways| gateways.first()).map(|first| first.owner);
-        if claim.refusal.is_none() || matches!(claim.refusal, Some(Refusal::Lost { to, .. }) if Some(to) == first) {
+        if claim.refusal.is_none() || matches!(claim.refusal, Some(ClaimRefusal::Lost { to, .. }) if Some(to) == first)
+        {
             networks.entry(claim.prefix).or_default().push(claim);
         }
     }
     for mut gateways in networks.into_values() {
         gateways.sort_by_key(|claim| match claim.owner {
-            Owner::Member(host) => 1 + u8::from(input.silent.contains(&host)),
-            Owner::Local | Owner::Foreign(_) => 0,
+            PrefixOwner::Member(host) => 1 + u8::from(input.silent.contains(&host)),
+            PrefixOwner::Local | PrefixOwner::Foreign(_) => 0,
         });
         let Some((chosen, others)) = gateways.split_first_mut() else { continue };
         chosen.refusal = None;
-        others.iter_mut().for_each(|other| other.refusal = Some(Refusal::Standby { for_name: chosen.name.clone() }));
+        others
+            .iter_mut()
+            .for_each(|other| other.refusal = Some(ClaimRefusal::Standby { for_name: chosen.name.clone() }));
     }
 }
 
 struct ClaimInUse {
-    owner: Owner,
+    owner: PrefixOwner,
     name: String,
     kind: Option<GrantKind>,
     authority: Option<ClaimAuthority>,
@@ -170,13 +173,13 @@ struct ClaimInUse {
 /// The claims in use by prefix, and which prefix lengths occur. In a large cluster, checking the unused lengths would
 /// take most of the time.
 #[derive(Default)]
-struct InUse {
+struct ClaimsInUse {
     prefixes: BTreeMap<Prefix, Vec<ClaimInUse>>,
     /// Bit n is set when a prefix of length n, below 128, is in use.
     lengths: u128,
 }
 
-impl InUse {
+impl ClaimsInUse {
     fn insert(&mut self, prefix: Prefix, used: ClaimInUse) {
         self.lengths |= 1u128.checked_shl(prefix.len().into()).unwrap_or(0);
         self.prefixes.entry(prefix).or_default().push(used);
@@ -184,26 +187,26 @@ impl InUse {
 }
 
 /// The total order in which claims are processed.
-fn rank(claim: &Claim) -> (u8, Option<GrantKind>, Option<Serial>, Owner, Prefix, ClaimSource) {
+fn rank(claim: &RouteClaim) -> (u8, Option<GrantKind>, Option<Serial>, PrefixOwner, Prefix, ClaimSource) {
     let kind = claim.grant.map(|grant| grant.kind());
     let class = match (claim.owner, claim.grant.map(|grant| grant.kind())) {
-        (Owner::Local, _) if claim.source == ClaimSource::OwnAnnouncement => 6,
-        (Owner::Member(_), Some(_)) if claim.authority.as_ref().is_some_and(ClaimAuthority::is_expired) => 4,
-        (Owner::Local, _) => 0,
-        (Owner::Foreign(_), _) => 1,
-        (Owner::Member(_), Some(GrantKind::Explicit)) => 2,
-        (Owner::Member(_), Some(GrantKind::Pool)) => 3,
-        (Owner::Member(_), None) => 5,
+        (PrefixOwner::Local, _) if claim.source == ClaimSource::OwnAnnouncement => 6,
+        (PrefixOwner::Member(_), Some(_)) if claim.authority.as_ref().is_some_and(ClaimAuthority::is_expired) => 4,
+        (PrefixOwner::Local, _) => 0,
+        (PrefixOwner::Foreign(_), _) => 1,
+        (PrefixOwner::Member(_), Some(GrantKind::Explicit)) => 2,
+        (PrefixOwner::Member(_), Some(GrantKind::Pool)) => 3,
+        (PrefixOwner::Member(_), None) => 5,
     };
     let seniority = claim.authority.as_ref().and_then(ClaimAuthority::seniority);
     (class, kind, seniority, claim.owner, claim.prefix, claim.source)
 }
 
-fn collect(input: &RibInput) -> Vec<Claim> {
+fn collect(input: &RibInput) -> Vec<RouteClaim> {
     let mut claims = Vec::new();
-    let local = |prefix, source, metric| Claim {
+    let local = |prefix, source, metric| RouteClaim {
         prefix,
-        owner: Owner::Local,
+        owner: PrefixOwner::Local,
         name: input.local.name.clone(),
         source,
         metric,
@@ -219,9 +222,9 @@ fn collect(input: &RibInput) -> Vec<Claim> {
     let behind = input.local.announced.iter().filter(|route| !is_of_peer(&route.prefix));
     claims.extend(behind.map(|route| local(route.prefix, ClaimSource::OwnAnnouncement, route.metric)));
     for (peer, index) in input.foreign.iter().zip(0u32..) {
-        claims.extend(peer.allowed_ips.iter().map(|prefix| Claim {
+        claims.extend(peer.allowed_ips.iter().map(|prefix| RouteClaim {
             prefix: *prefix,
-            owner: Owner::Foreign(index),
+            owner: PrefixOwner::Foreign(index),
             name: peer.name.clone(),
             source: ClaimSource::Configuration,
             metric: 0,
@@ -236,7 +239,7 @@ fn collect(input: &RibInput) -> Vec<Claim> {
     claims
 }
 
-fn member_claims(member: &MemberClaims) -> Vec<Claim> {
+fn member_claims(member: &MemberClaims) -> Vec<RouteClaim> {
     let mut announced = member.claims.clone();
     // HOST prefixes come before ROUTES of the same prefix, so that an overflow never drops a host's own subnet.
     announced.sort_by_key(|(route, source)| (*source, route.prefix));
@@ -257,20 +260,20 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
         let is_protected =
             |grant: Grant, kept: &BTreeSet<Prefix>| grant.kind() == GrantKind::Explicit || kept.contains(&route.prefix);
         let refusal = if index >= most {
-            Some(Refusal::TooMany)
+            Some(ClaimRefusal::TooMany)
         } else if route.prefix.is_reserved() {
-            Some(Refusal::Reserved)
+            Some(ClaimRefusal::Reserved)
         } else if grant.is_none() {
             let covering = member.allow.iter().filter(|grant| grant.prefix().covers(&route.prefix)).min();
-            Some(covering.map_or(Refusal::OutsideAllow, |grant| Refusal::TooLong { grant: *grant }))
+            Some(covering.map_or(ClaimRefusal::OutsideAllow, |grant| ClaimRefusal::TooLong { grant: *grant }))
         } else if grant.zip(kept).is_some_and(|(grant, kept)| !is_protected(grant, kept)) {
-            Some(Refusal::Expired)
+            Some(ClaimRefusal::Expired)
         } else {
             None
         };
-        Claim {
+        RouteClaim {
             prefix: route.prefix,
-            owner: Owner::Member(member.host),
+            owner: PrefixOwner::Member(member.host),
             name: member.name.clone(),
             source,
             metric: route.metric,
@@ -283,8 +286,8 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
 }
 
 /// The claim in use that refuses `claim`, if any: the first in rank order of those that overlap it.
-fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
-    let InUse { prefixes: in_use, lengths } = in_use;
+fn conflict(in_use: &ClaimsInUse, claim: &RouteClaim) -> Option<ClaimRefusal> {
+    let ClaimsInUse { prefixes: in_use, lengths } = in_use;
     let covering = (0..claim.prefix.len()).filter(|len| lengths >> len & 1 == 1).filter_map(|len| {
         let shorter = Prefix::truncating(claim.prefix.addr(), len).ok()?;
         in_use.get_key_value(&shorter)
@@ -295,7 +298,7 @@ fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
         .flat_map(|(prefix, owners)| owners.iter().map(move |owner| (prefix, owner)))
         .filter(|(prefix, other)| other.owner != claim.owner && is_conflicting_overlap(prefix, other, claim))
         .min_by_key(|(prefix, other)| (other.owner, **prefix))
-        .map(|(prefix, other)| Refusal::Lost {
+        .map(|(prefix, other)| ClaimRefusal::Lost {
             to_prefix: *prefix,
             to: other.owner,
             to_name: other.name.clone(),
@@ -309,11 +312,11 @@ fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
 /// as the operator wrote it: a foreign peer may hold a default route around everything else, and a smaller prefix inside
 /// a member's. A member's claim lives inside a foreign prefix only where its *grant* is the more specific of the two, so
 /// that no announcement can cut a piece out of a foreign peer's range.
-fn is_conflicting_overlap(used_prefix: &Prefix, used: &ClaimInUse, claim: &Claim) -> bool {
+fn is_conflicting_overlap(used_prefix: &Prefix, used: &ClaimInUse, claim: &RouteClaim) -> bool {
     match (used.owner, claim.owner) {
-        (Owner::Local, Owner::Foreign(_)) => used_prefix.covers(&claim.prefix),
-        (Owner::Foreign(_), Owner::Foreign(_) | Owner::Local) => *used_prefix == claim.prefix,
-        (Owner::Foreign(_), Owner::Member(_)) => {
+        (PrefixOwner::Local, PrefixOwner::Foreign(_)) => used_prefix.covers(&claim.prefix),
+        (PrefixOwner::Foreign(_), PrefixOwner::Foreign(_) | PrefixOwner::Local) => *used_prefix == claim.prefix,
+        (PrefixOwner::Foreign(_), PrefixOwner::Member(_)) => {
             let strictly_inside_claim = claim.prefix.covers(used_prefix) && claim.prefix != *used_prefix;
             let grant_strictly_inside = claim
                 .grant
@@ -324,18 +327,18 @@ fn is_conflicting_overlap(used_prefix: &Prefix, used: &ClaimInUse, claim: &Claim
     }
 }
 
-fn rule(winner: &ClaimInUse, loser: &Claim) -> Rule {
+fn rule(winner: &ClaimInUse, loser: &RouteClaim) -> ConflictRule {
     match (winner.owner, loser.owner) {
-        (_, Owner::Local) => Rule::AnnouncementYields,
-        (Owner::Local, _) => Rule::OwnPrefixWins,
-        (Owner::Foreign(_), Owner::Foreign(_)) => Rule::ConfiguredFirst,
-        (Owner::Foreign(_), _) => Rule::ConfigurationWins,
-        _ if is_out_of_time(&loser.authority) && !is_out_of_time(&winner.authority) => Rule::ValidBeatsExpired,
-        _ if winner.kind != loser.grant.map(|grant| grant.kind()) => Rule::ExplicitBeatsPool,
+        (_, PrefixOwner::Local) => ConflictRule::AnnouncementYields,
+        (PrefixOwner::Local, _) => ConflictRule::OwnPrefixWins,
+        (PrefixOwner::Foreign(_), PrefixOwner::Foreign(_)) => ConflictRule::ConfiguredFirst,
+        (PrefixOwner::Foreign(_), _) => ConflictRule::ConfigurationWins,
+        _ if is_out_of_time(&loser.authority) && !is_out_of_time(&winner.authority) => ConflictRule::ValidBeatsExpired,
+        _ if winner.kind != loser.grant.map(|grant| grant.kind()) => ConflictRule::ExplicitBeatsPool,
         _ => match (seniority(&winner.authority), seniority(&loser.authority)) {
-            (None, Some(_)) => Rule::StaticBeatsCertified,
-            (Some(winner), Some(loser)) if winner != loser => Rule::LowerSerial,
-            _ => Rule::LowerHostId,
+            (None, Some(_)) => ConflictRule::StaticBeatsCertified,
+            (Some(winner), Some(loser)) if winner != loser => ConflictRule::LowerSerial,
+            _ => ConflictRule::LowerHostId,
         },
     }
 }

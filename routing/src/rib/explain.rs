@@ -5,42 +5,42 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::{Claim, ClaimAuthority, ClaimSource, Refusal, Rib, Rule};
-use crate::ownership::Owner;
+use super::{ClaimAuthority, ClaimRefusal, ClaimSource, ConflictRule, Rib, RouteClaim};
+use crate::ownership::PrefixOwner;
 
 /// Why a prefix is routed the way it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Why {
+pub struct RouteExplanation {
     /// The queried prefix.
     pub asked: Prefix,
     /// The claim in use: the longest that covers the queried prefix.
-    pub best: Option<Claim>,
+    pub best: Option<RouteClaim>,
     /// Shorter claims in use that also cover it.
-    pub covering: Vec<Claim>,
+    pub covering: Vec<RouteClaim>,
     /// Refused claims that overlap the queried prefix.
-    pub refused: Vec<Claim>,
+    pub refused: Vec<RouteClaim>,
 }
 
 impl Rib {
     /// Explains a prefix: the claim in use, the claims around it, and why the competing ones lost.
     #[must_use]
-    pub fn why(&self, asked: Prefix) -> Why {
+    pub fn why(&self, asked: Prefix) -> RouteExplanation {
         let in_use = self.best().filter(|claim| claim.prefix.covers(&asked));
-        let mut covering: Vec<Claim> = in_use.cloned().collect();
+        let mut covering: Vec<RouteClaim> = in_use.cloned().collect();
         covering.sort_by_key(|claim| std::cmp::Reverse(claim.prefix.len()));
         let best = if covering.is_empty() { None } else { Some(covering.remove(0)) };
         let refused = self.claims.iter().filter(|claim| claim.refusal.is_some() && claim.prefix.overlaps(&asked));
-        Why { asked, best, covering, refused: refused.cloned().collect() }
+        RouteExplanation { asked, best, covering, refused: refused.cloned().collect() }
     }
 
     /// Explains an address.
     #[must_use]
-    pub fn why_ip(&self, ip: IpAddr) -> Why {
+    pub fn why_ip(&self, ip: IpAddr) -> RouteExplanation {
         self.why(Prefix::host(ip))
     }
 }
 
-impl Claim {
+impl RouteClaim {
     /// One sentence: where the claim comes from and what permits it.
     #[must_use]
     pub fn reason(&self) -> String {
@@ -66,32 +66,32 @@ impl Claim {
         let refusal = self.refusal.as_ref()?;
         let missing = missing_line(self).map_or_else(String::new, |line| format!("; missing: {line}"));
         Some(match refusal {
-            Refusal::OutsideAllow if self.is_certified() => {
+            ClaimRefusal::OutsideAllow if self.is_certified() => {
                 format!("the certificate of {} does not cover {}", self.name, self.prefix)
             }
-            Refusal::TooLong { grant } if self.is_certified() => {
+            ClaimRefusal::TooLong { grant } if self.is_certified() => {
                 format!("{} is longer than the certificate of {} permits: {grant}", self.prefix, self.name)
             }
-            Refusal::Expired => {
+            ClaimRefusal::Expired => {
                 format!("the certificate of {} is outside its validity period: it may announce nothing new", self.name)
             }
-            Refusal::OutsideAllow => format!("no allow entry of {} covers {}{missing}", self.name, self.prefix),
-            Refusal::TooLong { grant } => {
+            ClaimRefusal::OutsideAllow => format!("no allow entry of {} covers {}{missing}", self.name, self.prefix),
+            ClaimRefusal::TooLong { grant } => {
                 format!("{} is longer than allow entry \"{grant}\" of {} permits{missing}", self.prefix, self.name)
             }
-            Refusal::Lost { to_prefix, to_name, rule, .. } => {
+            ClaimRefusal::Lost { to_prefix, to_name, rule, .. } => {
                 format!("overlaps {to_prefix} of {to_name}, which wins: {rule}")
             }
-            Refusal::Standby { for_name } => format!("standby: it takes over when {for_name} does not answer"),
-            Refusal::Reserved => format!("{} is never routed (loopback, link-local or multicast)", self.prefix),
-            Refusal::TooMany => {
+            ClaimRefusal::Standby { for_name } => format!("standby: it takes over when {for_name} does not answer"),
+            ClaimRefusal::Reserved => format!("{} is never routed (loopback, link-local or multicast)", self.prefix),
+            ClaimRefusal::TooMany => {
                 format!("{} announces more than {} prefixes", self.name, super::MAX_PREFIXES_PER_OWNER)
             }
         })
     }
 }
 
-impl Claim {
+impl RouteClaim {
     /// Whether the claimant is a member by certificate.
     #[must_use]
     pub fn is_certified(&self) -> bool {
@@ -99,7 +99,7 @@ impl Claim {
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for ConflictRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::OwnPrefixWins => "this host's own prefixes win on this host",
@@ -115,7 +115,7 @@ impl fmt::Display for Rule {
     }
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for RouteExplanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.best {
             Some(claim) => writeln!(f, "{}: {} via {} ({})", self.asked, claim.prefix, claim.name, claim.reason())?,
@@ -133,9 +133,11 @@ impl fmt::Display for Why {
 }
 
 /// The configuration line that would permit a refused claim, if one would.
-pub(super) fn missing_line(claim: &Claim) -> Option<String> {
+pub(super) fn missing_line(claim: &RouteClaim) -> Option<String> {
     match (&claim.refusal, claim.owner) {
-        (Some(Refusal::OutsideAllow | Refusal::TooLong { .. }), Owner::Member(_)) if !claim.is_certified() => {
+        (Some(ClaimRefusal::OutsideAllow | ClaimRefusal::TooLong { .. }), PrefixOwner::Member(_))
+            if !claim.is_certified() =>
+        {
             Some(format!("allow = [\"{}\"] for [[member]] name = \"{}\"", claim.prefix, claim.name))
         }
         _ => None,

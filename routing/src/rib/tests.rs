@@ -46,10 +46,10 @@ fn foreign(name: &str, allowed: &[&str]) -> ForeignPrefixes {
     ForeignPrefixes { name: name.into(), allowed_ips: allowed.iter().map(|text| prefix(text)).collect() }
 }
 
-fn rule_of(rib: &Rib, text: &str, owner: Owner) -> Option<Rule> {
+fn rule_of(rib: &Rib, text: &str, owner: PrefixOwner) -> Option<ConflictRule> {
     let claim = rib.claims().iter().find(|claim| claim.prefix == prefix(text) && claim.owner == owner)?;
     match &claim.refusal {
-        Some(Refusal::Lost { rule, .. }) => Some(*rule),
+        Some(ClaimRefusal::Lost { rule, .. }) => Some(*rule),
         _ => None,
     }
 }
@@ -63,9 +63,9 @@ fn explicit_grant_beats_pool_grant_whatever_the_lengths() {
         ],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.2.5")), Some(Owner::Member(id(2))));
+    assert_eq!(rib.owner(ip("10.42.2.5")), Some(PrefixOwner::Member(id(2))));
     for lost in ["10.42.2.0/25", "10.42.0.0/16"] {
-        assert_eq!(rule_of(&rib, lost, Owner::Member(id(1))), Some(Rule::ExplicitBeatsPool), "{lost}");
+        assert_eq!(rule_of(&rib, lost, PrefixOwner::Member(id(1))), Some(ConflictRule::ExplicitBeatsPool), "{lost}");
     }
     assert_eq!(rib.owner(ip("10.42.9.9")), None, "the losing prefix is suppressed as a whole");
 }
@@ -86,12 +86,12 @@ fn among_certified_members_the_first_admitted_wins_and_configured_ones_before_it
     let early = || certified(5, 2, None, pool, &["10.42.2.0/24"]);
     let build = |members| Rib::build(&RibInput { members, ..RibInput::default() });
     let rib = build(vec![late(), early()]);
-    assert_eq!(rib.owner(ip("10.42.2.5")), Some(Owner::Member(id(5))));
-    assert_eq!(rule_of(&rib, "10.42.2.0/25", Owner::Member(id(1))), Some(Rule::LowerSerial));
+    assert_eq!(rib.owner(ip("10.42.2.5")), Some(PrefixOwner::Member(id(5))));
+    assert_eq!(rule_of(&rib, "10.42.2.0/25", PrefixOwner::Member(id(1))), Some(ConflictRule::LowerSerial));
     let rib = build(vec![late(), early(), member(9, pool, &["10.42.2.0/23"])]);
-    assert_eq!(rib.owner(ip("10.42.2.5")), Some(Owner::Member(id(9))));
-    assert_eq!(rule_of(&rib, "10.42.2.0/24", Owner::Member(id(5))), Some(Rule::StaticBeatsCertified));
-    assert_eq!(rib.owner(ip("10.42.7.1")), Some(Owner::Member(id(1))), "what nobody contests stays");
+    assert_eq!(rib.owner(ip("10.42.2.5")), Some(PrefixOwner::Member(id(9))));
+    assert_eq!(rule_of(&rib, "10.42.2.0/24", PrefixOwner::Member(id(5))), Some(ConflictRule::StaticBeatsCertified));
+    assert_eq!(rib.owner(ip("10.42.7.1")), Some(PrefixOwner::Member(id(1))), "what nobody contests stays");
 }
 
 #[test]
@@ -101,15 +101,15 @@ fn member_out_of_its_time_keeps_what_it_had_and_gets_nothing_new() {
     let old = || certified(1, 1, Some(&["10.42.2.0/24"]), grants, claims);
     let build = |members| Rib::build(&RibInput { members, ..RibInput::default() });
     let rib = build(vec![old()]);
-    assert_eq!(rib.owner(ip("10.42.2.1")), Some(Owner::Member(id(1))));
-    assert_eq!(rib.owner(ip("10.50.1.1")), Some(Owner::Member(id(1))));
+    assert_eq!(rib.owner(ip("10.42.2.1")), Some(PrefixOwner::Member(id(1))));
+    assert_eq!(rib.owner(ip("10.50.1.1")), Some(PrefixOwner::Member(id(1))));
     assert_eq!(rib.owner(ip("10.42.3.1")), None);
     let refused: Vec<_> = rib.refused().map(|refused| refused.claim.refusal).collect();
-    assert_eq!(refused, vec![Some(Refusal::Expired)]);
+    assert_eq!(refused, vec![Some(ClaimRefusal::Expired)]);
     // A member with a valid certificate beats it, despite being admitted later.
     let rib = build(vec![old(), certified(2, 7, None, &["10.0.0.0/8 max 24"], &["10.50.1.0/24", "10.42.2.0/24"])]);
-    assert_eq!(rib.owner(ip("10.50.1.1")), Some(Owner::Member(id(2))));
-    assert_eq!(rule_of(&rib, "10.42.2.0/24", Owner::Member(id(1))), Some(Rule::ValidBeatsExpired));
+    assert_eq!(rib.owner(ip("10.50.1.1")), Some(PrefixOwner::Member(id(2))));
+    assert_eq!(rule_of(&rib, "10.42.2.0/24", PrefixOwner::Member(id(1))), Some(ConflictRule::ValidBeatsExpired));
 }
 
 #[test]
@@ -120,7 +120,10 @@ fn certificate_counts_no_more_prefixes_than_it_names() {
     }
     let rib = Rib::build(&RibInput { members: vec![one], ..RibInput::default() });
     assert_eq!(rib.best().count(), 2);
-    assert_eq!(rib.refused().map(|refused| refused.claim.refusal).collect::<Vec<_>>(), vec![Some(Refusal::TooMany)]);
+    assert_eq!(
+        rib.refused().map(|refused| refused.claim.refusal).collect::<Vec<_>>(),
+        vec![Some(ClaimRefusal::TooMany)]
+    );
 }
 
 #[test]
@@ -130,9 +133,9 @@ fn equal_grants_go_to_the_lower_host_id() {
         members: vec![member(9, pool, &["10.42.2.0/24"]), member(3, pool, &["10.42.2.0/25"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.2.1")), Some(Owner::Member(id(3))));
+    assert_eq!(rib.owner(ip("10.42.2.1")), Some(PrefixOwner::Member(id(3))));
     assert_eq!(rib.owner(ip("10.42.2.200")), None);
-    assert_eq!(rule_of(&rib, "10.42.2.0/24", Owner::Member(id(9))), Some(Rule::LowerHostId));
+    assert_eq!(rule_of(&rib, "10.42.2.0/24", PrefixOwner::Member(id(9))), Some(ConflictRule::LowerHostId));
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn refused_claim_does_not_suppress_others() {
         ],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.3.1")), Some(Owner::Member(id(3))));
+    assert_eq!(rib.owner(ip("10.42.3.1")), Some(PrefixOwner::Member(id(3))));
 }
 
 #[test]
@@ -157,10 +160,10 @@ fn own_prefixes_always_win_here() {
         members: vec![member(1, &["10.42.1.0/24", "0.0.0.0/0"], &["10.42.1.0/25", "10.42.1.0/24", "0.0.0.0/0"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.1.77")), Some(Owner::Local));
-    assert_eq!(rib.owner(ip("10.9.1.1")), Some(Owner::Foreign(0)));
+    assert_eq!(rib.owner(ip("10.42.1.77")), Some(PrefixOwner::Local));
+    assert_eq!(rib.owner(ip("10.9.1.1")), Some(PrefixOwner::Foreign(0)));
     assert_eq!(rib.owner(ip("192.0.2.1")), None);
-    assert_eq!(rule_of(&rib, "10.42.1.77/32", Owner::Foreign(0)), Some(Rule::OwnPrefixWins));
+    assert_eq!(rule_of(&rib, "10.42.1.77/32", PrefixOwner::Foreign(0)), Some(ConflictRule::OwnPrefixWins));
     assert_eq!(rib.refused().count(), 3);
 }
 
@@ -175,11 +178,11 @@ fn own_announcement_takes_nothing_from_others() {
         members: vec![member(1, &["10.42.2.0/24"], &["10.42.2.0/24"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.2.200")), Some(Owner::Member(id(1))));
-    assert_eq!(rib.owner(ip("192.168.7.1")), Some(Owner::Local));
+    assert_eq!(rib.owner(ip("10.42.2.200")), Some(PrefixOwner::Member(id(1))));
+    assert_eq!(rib.owner(ip("192.168.7.1")), Some(PrefixOwner::Local));
     assert_eq!(rib.owner(ip("198.51.100.1")), None, "the announced default overlaps the member's prefix");
     for lost in ["0.0.0.0/0", "10.42.2.128/25"] {
-        assert_eq!(rule_of(&rib, lost, Owner::Local), Some(Rule::AnnouncementYields), "{lost}");
+        assert_eq!(rule_of(&rib, lost, PrefixOwner::Local), Some(ConflictRule::AnnouncementYields), "{lost}");
     }
 }
 
@@ -191,10 +194,10 @@ fn foreign_default_route_surrounds_members_and_own_prefixes() {
         members: vec![member(1, &["10.42.2.0/24"], &["10.42.2.0/24"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("198.51.100.1")), Some(Owner::Foreign(0)));
-    assert_eq!(rib.owner(ip("10.42.1.1")), Some(Owner::Local));
-    assert_eq!(rib.owner(ip("10.42.2.1")), Some(Owner::Member(id(1))));
-    assert_eq!(rib.owner(ip("10.42.2.200")), Some(Owner::Foreign(1)));
+    assert_eq!(rib.owner(ip("198.51.100.1")), Some(PrefixOwner::Foreign(0)));
+    assert_eq!(rib.owner(ip("10.42.1.1")), Some(PrefixOwner::Local));
+    assert_eq!(rib.owner(ip("10.42.2.1")), Some(PrefixOwner::Member(id(1))));
+    assert_eq!(rib.owner(ip("10.42.2.200")), Some(PrefixOwner::Foreign(1)));
     assert_eq!(rib.refused().count(), 0);
 }
 
@@ -205,9 +208,9 @@ fn announcement_cannot_cut_a_piece_out_of_a_foreign_prefix() {
         members: vec![member(1, &["10.42.0.0/16 max 32"], &["10.42.9.5/32", "10.42.9.0/24", "10.42.8.0/24"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.42.9.5")), Some(Owner::Foreign(0)));
-    assert_eq!(rib.owner(ip("10.42.8.5")), Some(Owner::Member(id(1))));
-    assert_eq!(rule_of(&rib, "10.42.9.5/32", Owner::Member(id(1))), Some(Rule::ConfigurationWins));
+    assert_eq!(rib.owner(ip("10.42.9.5")), Some(PrefixOwner::Foreign(0)));
+    assert_eq!(rib.owner(ip("10.42.8.5")), Some(PrefixOwner::Member(id(1))));
+    assert_eq!(rule_of(&rib, "10.42.9.5/32", PrefixOwner::Member(id(1))), Some(ConflictRule::ConfigurationWins));
 }
 
 #[test]
@@ -216,9 +219,9 @@ fn two_foreign_peers_with_one_prefix_keep_the_first() {
         foreign: vec![foreign("a", &["10.9.0.0/16"]), foreign("b", &["10.9.0.0/16", "10.9.1.0/24"])],
         ..RibInput::default()
     });
-    assert_eq!(rib.owner(ip("10.9.0.1")), Some(Owner::Foreign(0)));
-    assert_eq!(rib.owner(ip("10.9.1.1")), Some(Owner::Foreign(1)));
-    assert_eq!(rule_of(&rib, "10.9.0.0/16", Owner::Foreign(1)), Some(Rule::ConfiguredFirst));
+    assert_eq!(rib.owner(ip("10.9.0.1")), Some(PrefixOwner::Foreign(0)));
+    assert_eq!(rib.owner(ip("10.9.1.1")), Some(PrefixOwner::Foreign(1)));
+    assert_eq!(rule_of(&rib, "10.9.0.0/16", PrefixOwner::Foreign(1)), Some(ConflictRule::ConfiguredFirst));
 }
 
 #[test]
@@ -270,7 +273,7 @@ fn forged_claims_change_no_owner() {
         let input = RibInput { local: local(&["10.42.1.0/24"]), members, ..RibInput::default() };
         let rib = Rib::build(&input);
         assert!(rib.best().eq(before.best()), "{text}");
-        let refused: Vec<Refused> = rib.refused().collect();
+        let refused: Vec<RefusedClaim> = rib.refused().collect();
         assert_eq!((refused.len(), refused[0].claim.prefix), (1, prefix(text)));
         assert!(refused[0].claim.refusal_reason().is_some());
     }
@@ -282,7 +285,7 @@ fn too_many_prefixes_of_one_member_are_refused_beyond_the_limit() {
     let claims: Vec<&str> = claims.iter().map(String::as_str).collect();
     let rib = Rib::build(&RibInput { members: vec![member(1, &["10.42.0.0/16"], &claims)], ..RibInput::default() });
     assert_eq!(rib.best().count(), MAX_PREFIXES_PER_OWNER);
-    assert!(rib.refused().all(|refused| refused.claim.refusal == Some(Refusal::TooMany)));
+    assert!(rib.refused().all(|refused| refused.claim.refusal == Some(ClaimRefusal::TooMany)));
 }
 
 #[test]
@@ -310,7 +313,7 @@ fn pool_claim_too_long_names_the_grant() {
         ..RibInput::default()
     });
     let grant: Grant = "10.42.0.0/16 max 24".parse().expect("a valid grant");
-    assert_eq!(rib.claims()[0].refusal, Some(Refusal::TooLong { grant }));
+    assert_eq!(rib.claims()[0].refusal, Some(ClaimRefusal::TooLong { grant }));
 }
 
 fn any_claims() -> impl Strategy<Value = Vec<MemberClaims>> {
@@ -350,7 +353,7 @@ proptest! {
     #[test]
     fn claims_in_use_never_overlap_between_owners(members in any_claims()) {
         let rib = Rib::build(&RibInput { members, ..RibInput::default() });
-        let best: Vec<&Claim> = rib.best().collect();
+        let best: Vec<&RouteClaim> = rib.best().collect();
         for a in &best {
             for b in &best {
                 prop_assert!(a.owner == b.owner || !a.prefix.overlaps(&b.prefix));

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use overlay_routing::gossip::Membership;
+use overlay_routing::gossip::MembershipConfig;
 use overlay_wire::gossip::Record;
 
 /// The damage to the file at a crash.
@@ -27,7 +27,7 @@ pub(crate) struct Disk {
     /// The records about members and authorities, in the scenarios that save them.
     pub(crate) records: Vec<Record>,
     /// The whole membership, in the scenario in which certificates and keys change.
-    pub(crate) membership: Option<Membership>,
+    pub(crate) membership: Option<MembershipConfig>,
 }
 
 impl Disk {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use overlay_control::api::SiteDefinition;
 use overlay_director::ClockReading;
 use overlay_director::definitions::{Proposal, ProposalReview};
-use overlay_director::sites::{KINDS, SiteContext, Verdict, change_set, review, review_verdict};
+use overlay_director::sites::{KINDS, SiteContext, TrialVerdict, change_set, review, review_verdict};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{FEATURE_DOCUMENTS, FEATURE_MESH};
@@ -85,8 +85,8 @@ impl HttpCluster {
         self.define(author, definitions, Some(TRIAL.as_millis() as u64))
     }
 
-    pub(crate) fn end_trial(&mut self, author: usize, verdict: Verdict) -> Result<(), Box<Violation>> {
-        if verdict == Verdict::Confirm {
+    pub(crate) fn end_trial(&mut self, author: usize, verdict: TrialVerdict) -> Result<(), Box<Violation>> {
+        if verdict == TrialVerdict::Confirm {
             self.expect_live(1 - self.live);
         }
         self.write(author, |current, here| review_verdict(current, verdict, here))

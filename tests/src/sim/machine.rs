@@ -23,7 +23,7 @@ use overlay_forwarder::wireguard::{WireguardKeyPair, WireguardTunnel};
 use overlay_plumbing::HostBoundary;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
-use overlay_routing::definitions::{Definitions, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
 use overlay_services::edge::{AddressCandidacy, EdgeAnnouncer, LegacyEdgeStore};
@@ -344,7 +344,7 @@ fn commit_writes(config: &mut HostConfig, gossip: &mut Gossip, now: ClockReading
     let mut edits = Vec::new();
     for (key, content) in std::mem::take(&mut config.writes) {
         let base = gossip.definitions().current(&key).map(|entry| entry.id());
-        edits.push(Edit::Write { key, base, content });
+        edits.push(DefinitionEdit::Write { key, base, content });
     }
 
     if !edits.is_empty() {

@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use overlay_routing::gossip::{DownReason, Gossip, GossipEvent};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Grant, Record, RecordKey, RecordKind};
 
@@ -219,7 +219,7 @@ impl Referee {
     fn routes_changed(&mut self, at: usize, engine: &Gossip, scene: &Scene<'_>) -> Result<(), Broken> {
         let rib = engine.rib();
         for claim in rib.best() {
-            let Owner::Member(owner) = claim.owner else { continue };
+            let PrefixOwner::Member(owner) = claim.owner else { continue };
             let permitted = self.grants.get(&owner).is_some_and(|all| all.iter().any(|g| g.permits(&claim.prefix)));
             if engine.revoked().contains(&owner) || self.out.contains(&owner) {
                 return Err(("S1", format!("h{} gives {} to {owner:?}, which is revoked", at + 1, claim.prefix)));
@@ -230,9 +230,9 @@ impl Referee {
         }
         for watch in self.watches.iter_mut().filter(|watch| watch.is_missing(at)) {
             let is_known = match watch.wanted {
-                Wanted::Owner(ip, owner) => rib.owner(ip) == Some(Owner::Member(owner)),
+                Wanted::Owner(ip, owner) => rib.owner(ip) == Some(PrefixOwner::Member(owner)),
                 Wanted::Out(ip, owner) => {
-                    engine.revoked().contains(&owner) && rib.owner(ip) != Some(Owner::Member(owner))
+                    engine.revoked().contains(&owner) && rib.owner(ip) != Some(PrefixOwner::Member(owner))
                 }
                 Wanted::Down(_) => false,
             };
@@ -353,9 +353,9 @@ impl Table {
 
 fn table(engine: &Gossip) -> Table {
     let owner = |owner| match owner {
-        Owner::Local => Some(engine.host_id()),
-        Owner::Member(host) => Some(host),
-        Owner::Foreign(_) => None,
+        PrefixOwner::Local => Some(engine.host_id()),
+        PrefixOwner::Member(host) => Some(host),
+        PrefixOwner::Foreign(_) => None,
     };
     Table {
         versions: engine.records().map(|record| (record.key, record.version)).collect(),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_routing::gossip::{Gossip, GossipConfig, Introduction, Membership, cluster_id};
+use overlay_routing::gossip::{Gossip, GossipConfig, MemberIntroduction, MembershipConfig, cluster_id};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use rand_core::RngCore as _;
 
@@ -103,15 +103,15 @@ impl World {
         if let Some(saved) = self.nodes.get(index).and_then(|node| node.disk.membership.clone()) {
             engine.set_membership(saved, clock).expect("a host starts with what it has saved");
         } else if self.settings.members != Members::Configured {
-            let issuer = Introduction { certificate: certificate(0), endpoints: vec![cast::address(0)] };
-            let membership = Membership {
+            let issuer = MemberIntroduction { certificate: certificate(0), endpoints: vec![cast::address(0)] };
+            let membership = MembershipConfig {
                 unix_now: WALL_CLOCK_START / 1000,
                 trusted: vec![cast::authority().public()],
                 certificate: Some(certificate(index)),
                 introductions: vec![issuer],
                 remembered: self.nodes.get(index).map(|node| node.disk.records.clone()).unwrap_or_default(),
                 is_issuer: index == 0,
-                ..Membership::default()
+                ..MembershipConfig::default()
             };
             engine.set_membership(membership, clock).expect("the certificate is its own");
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_dataplane::service::{EndedFlow, Frontend};
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use serde::Serialize;
 
 use crate::state::gossip_view::GossipView;
@@ -92,7 +92,7 @@ fn append(path: &Path, text: &[u8]) -> Result<(), Problem> {
     })
 }
 
-fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -> FlowLogLine<'a> {
+fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &AddressLabels) -> FlowLogLine<'a> {
     let labels = |address: IpAddr| {
         let labels = identities.labels(address).unwrap_or_default();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect()

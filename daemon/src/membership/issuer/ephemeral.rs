@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
 use overlay_definitions::older;
-use overlay_routing::gossip::{Absences, MemberView, Overdue};
+use overlay_routing::gossip::{AbsenceTracker, MemberView, OverdueMembers};
 use overlay_wire::HostId;
 use tokio::sync::oneshot;
 
@@ -23,7 +23,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The issuer's watch over short-lived hosts.
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralWatch {
-    absences: Absences,
+    absences: AbsenceTracker,
     /// The contents of the file.
     saved: BTreeSet<HostId>,
     /// The reason why overdue hosts are still members.
@@ -35,7 +35,7 @@ impl EphemeralWatch {
     pub(crate) fn load(directory: &StateDir) -> Self {
         let bytes = directory.read(FILE, MAX_FILE_BYTES).ok().flatten().unwrap_or_default();
         let saved: BTreeSet<HostId> = String::from_utf8_lossy(&bytes).lines().flat_map(str::parse).collect();
-        Self { absences: Absences::restore(saved.clone()), saved, problem: None }
+        Self { absences: AbsenceTracker::restore(saved.clone()), saved, problem: None }
     }
 
     /// Writes the file if it is outdated. After a failure, the next call tries again.
@@ -57,7 +57,7 @@ impl IssuerTask {
     /// Removes those that are due, and reports those that have to stay.
     pub(super) async fn watch_ephemeral_hosts(&mut self) {
         let view = self.gossip_view.view.load_full();
-        let mut overdue = Overdue::default();
+        let mut overdue = OverdueMembers::default();
         let is_silent = |member: &MemberView| member.ephemeral_timeout().is_some() && !member.state.is_reachable();
         // A host that has answered again must leave the file.
         if view.members.iter().any(is_silent) || !self.ephemeral.saved.is_empty() {

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{AuthorityExport, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_routing::gossip::Authority;
+use overlay_routing::gossip::MemberAuthority;
 use overlay_routing::membership::{CaKey, Issuer, KdfCost};
 use overlay_wire::HostId;
 use overlay_wire::membership::Rights;
@@ -162,8 +162,8 @@ impl IssuerTask {
     fn all_renewed(&self) -> Result<(), ApiError> {
         let view = self.gossip_view.view.load();
         let members = view.members.iter().filter_map(|member| match &member.authority {
-            Authority::Certificate(held) => Some((member.host, &held.certificate)),
-            Authority::Static => None,
+            MemberAuthority::Certificate(held) => Some((member.host, &held.certificate)),
+            MemberAuthority::Static => None,
         });
         let revoked = self.member_state.revoked.load();
         let names = self.issuer()?.not_renewed(members, &revoked);

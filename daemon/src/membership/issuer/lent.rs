@@ -10,7 +10,7 @@ use overlay_control::api::{
     NodeMembershipResponse, SecretText,
 };
 use overlay_control::{ApiError, Code};
-use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
+use overlay_routing::membership::{GatewayAssignment, Issuer, SlidingWindowLimit, ca_id};
 use overlay_wire::HostId;
 use overlay_wire::kubernetes::{GATEWAY_LABEL, NODE_LABEL};
 use overlay_wire::membership::certificate::MAX_LABEL_BYTES;
@@ -33,16 +33,16 @@ const INVITATIONS: (usize, u64) = (12, 60);
 #[derive(Debug)]
 pub(crate) struct LentIssuerState {
     pub(super) loan: Option<Arc<IssuerLoan>>,
-    replacements: Quota,
-    invitations: Quota,
+    replacements: SlidingWindowLimit,
+    invitations: SlidingWindowLimit,
 }
 
 impl Default for LentIssuerState {
     fn default() -> Self {
         Self {
             loan: None,
-            replacements: Quota::new(REPLACEMENTS.0, REPLACEMENTS.1),
-            invitations: Quota::new(INVITATIONS.0, INVITATIONS.1),
+            replacements: SlidingWindowLimit::new(REPLACEMENTS.0, REPLACEMENTS.1),
+            invitations: SlidingWindowLimit::new(INVITATIONS.0, INVITATIONS.1),
         }
     }
 }
@@ -61,7 +61,7 @@ impl IssuerTask {
             NodeMembershipRequest::Gateways { hosts, ranges, domain, dns } => {
                 // Without the label, outside members still reach Services by address.
                 let dns = dns.map(|address| address.to_string()).filter(|text| text.len() <= MAX_LABEL_BYTES);
-                self.set_gateways(&Gateways { hosts, ranges, domain, dns }).await
+                self.set_gateways(&GatewayAssignment { hosts, ranges, domain, dns }).await
             }
             _ => Err(ApiError::new(Code::Internal, "the issuer was asked", "the request is not for it", "report this")),
         }
@@ -218,7 +218,7 @@ impl IssuerTask {
         Ok(NodeMembershipResponse::Done)
     }
 
-    async fn set_gateways(&mut self, gateways: &Gateways) -> Result<NodeMembershipResponse, ApiError> {
+    async fn set_gateways(&mut self, gateways: &GatewayAssignment) -> Result<NodeMembershipResponse, ApiError> {
         let change = self.lent()?.set_gateways(gateways, unix_now()).map_err(|error| {
             let next = "a certificate can hold six Service ranges outside the pool and a domain of 31 characters; \
                         check OVERLAY_SERVICE_RANGES and OVERLAY_CLUSTER_DOMAIN";

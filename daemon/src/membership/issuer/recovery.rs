@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::ApiError;
 use overlay_control::api::Response;
-use overlay_routing::gossip::Introduction;
+use overlay_routing::gossip::MemberIntroduction;
 use overlay_routing::membership::{DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::membership::ClusterSettings;
 
@@ -40,7 +40,7 @@ impl IssuerTask {
         let own = issued.remove(self.identity.public().as_bytes()).ok_or_else(not_issuer)?;
         let kept = plan.kept.into_iter().filter_map(|member| {
             let certificate = issued.remove(&member.certificate.certificate.identity)?;
-            Some(Introduction { certificate, endpoints: member.contact.endpoints })
+            Some(MemberIntroduction { certificate, endpoints: member.contact.endpoints })
         });
         let change = RecoveryChange { pin: None, records, recovered: Some((own, kept.collect())) };
 

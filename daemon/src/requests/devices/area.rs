@@ -11,7 +11,7 @@ use overlay_director::devices::{self, DeviceHosts, DeviceReviewContext};
 use overlay_director::{ClusterView, HostKind, StoredText as _};
 use overlay_forwarder::wireguard::PublicKeyBytes;
 use overlay_plumbing::PlumbingHandle;
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
@@ -115,7 +115,7 @@ impl DefinitionArea for DeviceArea {
         })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         Device::parse(entry.key(), entry.text_at(now_ms)?).ok().map(|device| self.text_of(&device))
     }
 

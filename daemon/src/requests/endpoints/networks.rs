@@ -10,7 +10,7 @@ use overlay_control::api::{Done, NetworkCreate, NetworkHost, NetworkInfo, Networ
 use overlay_control::{ApiError, Code};
 use overlay_director::networks::{StoredNetwork, check_name, check_pool};
 use overlay_plumbing::PlumbingHandle;
-use overlay_routing::networks::{Network, Networks};
+use overlay_routing::networks::{ClusterNetwork, ClusterNetworks};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkMode, NetworkOptions};
@@ -249,7 +249,7 @@ impl NetworkRequests {
 pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &DaemonSettings) -> Vec<Problem> {
     let view = gossip_view.view.load();
     let disputed = view.networks.iter().filter(|(name, _)| view.networks.is_disputed(name));
-    let is_here = |network: &Network| network.said.iter().any(|declared| declared.host.is_none());
+    let is_here = |network: &ClusterNetwork| network.said.iter().any(|declared| declared.host.is_none());
     let unfiltered =
         view.networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge && is_here(network));
     let unfiltered = unfiltered.map(|(name, _)| Problem {
@@ -267,7 +267,7 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     disputed.chain(unfiltered).chain(crate::requests::endpoints::dns::problem(name_state, settings)).collect()
 }
 
-fn hosts(network: &Network) -> Vec<NetworkHost> {
+fn hosts(network: &ClusterNetwork) -> Vec<NetworkHost> {
     let host = |declared: &overlay_routing::networks::NetworkClaim| NetworkHost {
         host: declared.name.clone(),
         blocks: declared.blocks.clone(),
@@ -277,7 +277,7 @@ fn hosts(network: &Network) -> Vec<NetworkHost> {
 }
 
 /// Lists the options that the hosts and the definition give to a network.
-fn declared(networks: &Networks, name: &str) -> String {
+fn declared(networks: &ClusterNetworks, name: &str) -> String {
     let claims = networks.get(name).into_iter().flat_map(|network| &network.said);
     let mut declared: Vec<String> =
         claims.map(|claim| format!("{} wants it {}", claim.name, description(&claim.options))).collect();
@@ -286,7 +286,7 @@ fn declared(networks: &Networks, name: &str) -> String {
     declared.join("; ")
 }
 
-fn notes(network: &Network) -> Vec<String> {
+fn notes(network: &ClusterNetwork) -> Vec<String> {
     let mut notes = Vec::new();
     if network.options.mode == NetworkMode::Bridge {
         notes.push("nothing is filtered between its containers on one host: they share a bridge".to_owned());

@@ -6,7 +6,7 @@ use overlay_control::api::{
     MemberContact, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response,
 };
 use overlay_control::{ApiError, Code};
-use overlay_routing::gossip::Introduction;
+use overlay_routing::gossip::MemberIntroduction;
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
@@ -83,7 +83,7 @@ impl MembershipRequests {
             let next = "use the same image for the issuer and the nodes";
             ApiError::new(Code::Invalid, "the member was not introduced", "its certificate is malformed", next)
         })?;
-        let change = MembershipChange::Introduce(Box::new(Introduction { certificate, endpoints }));
+        let change = MembershipChange::Introduce(Box::new(MemberIntroduction { certificate, endpoints }));
         self.director.changes.send(DirectorRequest::Membership(change)).await.map_err(|_| ended("director"))?;
         Ok(NodeMembershipResponse::Done)
     }

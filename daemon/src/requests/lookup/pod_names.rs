@@ -13,7 +13,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::ForwarderState;
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label, pod_of};
@@ -46,7 +46,7 @@ pub(crate) enum NamedObject {
 /// The pods and Services that this host knows at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct PodDirectory {
-    identities: Arc<Identities>,
+    identities: Arc<AddressLabels>,
     services: Arc<ServiceTable>,
     /// The packet path, whose translator knows the connections of this host's clients.
     shared: Option<Arc<ForwarderState>>,
@@ -287,7 +287,10 @@ pub(crate) mod tests {
             frontend("own", "10.97.0.1:80", &[("one", "10.42.0.20:80")]),
         ];
         PodDirectory {
-            identities: Arc::new(Identities::new(BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]), vec![])),
+            identities: Arc::new(AddressLabels::new(
+                BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]),
+                vec![],
+            )),
             services: Arc::new(ServiceTable::new(Vec::new(), Vec::new(), frontends, 1)),
             shared: None,
         }

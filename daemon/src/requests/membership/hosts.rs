@@ -9,7 +9,7 @@ use overlay_definitions::definition::HostDefinition;
 use overlay_definitions::hosts::{self, HostDefinitions};
 use overlay_definitions::proposal::{Proposal, ProposalReview};
 use overlay_definitions::{Definition, Key, Kind, older};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::membership::Rights;
 
 use super::MembershipRequests;
@@ -47,7 +47,7 @@ impl DefinitionArea for HostArea {
         })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         let name = &entry.key().name;
         let is_member = self.member_requests.settings.config.load().node.name == *name
             || self.member_requests.gossip_view.view.load().members.iter().any(|member| {

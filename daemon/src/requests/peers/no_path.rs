@@ -145,7 +145,7 @@ pub(crate) fn for_kind(problem: Problem, kind: HostKind) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use overlay_routing::gossip::{Authority, CertificateStatus};
+    use overlay_routing::gossip::{CertificateStatus, MemberAuthority};
     use overlay_routing::identity::IdentityKey;
     use overlay_wire::gossip::PlainStatus;
 
@@ -172,7 +172,7 @@ mod tests {
             plain: PlainStatus::Unknown,
             plain_heard: PlainStatus::Unknown,
             host_record: None,
-            authority: Authority::Static,
+            authority: MemberAuthority::Static,
             standing: CertificateStatus::Full,
         }
     }

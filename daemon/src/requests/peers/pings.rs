@@ -8,7 +8,7 @@ use overlay_control::api::{PingProgress, Response};
 use overlay_control::{ApiError, Code};
 use overlay_director::host_addresses;
 use overlay_forwarder::probe;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use rand_core::RngCore;
 
 use crate::requests::not_found;
@@ -50,7 +50,7 @@ impl PingRequests {
                 let own = record.and_then(|record| host_addresses(&record.prefixes).first().copied());
                 // A foreign peer has no address of its own, so use the first one behind it.
                 let behind = || {
-                    let mut others = view.rib.best().filter(|claim| !matches!(claim.owner, Owner::Local));
+                    let mut others = view.rib.best().filter(|claim| !matches!(claim.owner, PrefixOwner::Local));
                     others.find(|claim| claim.name == target).map(|claim| claim.prefix.host_address())
                 };
                 own.or_else(behind).ok_or_else(|| not_found("peer", target, "overlayctl peer list"))?

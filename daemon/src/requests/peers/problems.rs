@@ -5,7 +5,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
-use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
+use overlay_routing::gossip::{DownReason, MemberAuthority, MemberState, MemberView};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use crate::health::doctor::NoPath;
@@ -58,11 +58,11 @@ pub(crate) fn of_member(
             let NoPath { why, next, .. } = explain();
             // The identity of a certified member is already known.
             let (or, and) = match member.authority {
-                Authority::Static => (
+                MemberAuthority::Static => (
                     "its address has changed, or one of the two does not list the other's identity",
                     format!("; compare identities: `overlayctl key public FILE` on {}", member.name),
                 ),
-                Authority::Certificate(_) => ("or its address has changed", String::new()),
+                MemberAuthority::Certificate(_) => ("or its address has changed", String::new()),
             };
             problems.push(Problem {
                 code: ProblemCode::MemberUnheard.into(),

@@ -12,11 +12,11 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
-use overlay_director::definitions::{Proposal, ProposalReview, Verdict};
+use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict};
 use overlay_director::{
     ClockReading, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_routing::policy::{PastPolicy, read_rules, stored};
 use overlay_wire::HostId;
@@ -127,7 +127,7 @@ impl ClusterPolicyRequests {
 
         let key = stored::shadow_key();
         let base = transaction.current.current(&key).map(|entry| entry.id());
-        let edits = vec![Edit::Write { key, base, content: Content { text, trial: None } }];
+        let edits = vec![DefinitionEdit::Write { key, base, content: Content { text, trial: None } }];
         let report =
             self.writer.commit(transaction, &[], ProposalReview { edits, notes, ..ProposalReview::default() }).await?;
         Ok(Response::Done { changed: true, notes: report.notes })
@@ -167,7 +167,7 @@ impl ClusterPolicyRequests {
 
     async fn confirm(&self) -> Result<Response, ApiError> {
         self.check_right()?;
-        self.written(self.writer.end_trials(&[self], Verdict::Confirm, None).await?)
+        self.written(self.writer.end_trials(&[self], TrialVerdict::Confirm, None).await?)
     }
 
     /// Publishes an earlier revision's rules as they were, even if this release cannot read them.
@@ -421,7 +421,7 @@ impl DefinitionArea for ClusterPolicyRequests {
         })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         plain_policy(entry, &self.policy_state.state.load().tracker, now_ms)
     }
 

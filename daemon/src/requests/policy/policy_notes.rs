@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use overlay_control::first_names;
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions, Selector, project};
@@ -22,7 +22,7 @@ pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<
 }
 
 /// Warns of the projects and their services that no container has. They may be misspelled, or only stopped.
-pub(crate) fn unknown_projects(policy: &PolicySet, identities: &Identities) -> Vec<String> {
+pub(crate) fn unknown_projects(policy: &PolicySet, identities: &AddressLabels) -> Vec<String> {
     let known =
         identities.known().flat_map(|(_, labels)| labels.iter()).filter(|(key, _)| key.starts_with(project::KEY));
     let mut seen = HashSet::<_>::from_iter(known);
@@ -38,7 +38,7 @@ pub(crate) fn unknown_projects(policy: &PolicySet, identities: &Identities) -> V
 }
 
 /// Warns of labels that look like another selector with `=` for `:`, and that nothing has.
-pub(crate) fn mistyped_selectors(policy: &PolicySet, identities: &Identities) -> Vec<String> {
+pub(crate) fn mistyped_selectors(policy: &PolicySet, identities: &AddressLabels) -> Vec<String> {
     let ends = (1..).zip(&policy.rules).flat_map(|(number, rule)| [(number, &rule.from), (number, &rule.to)]);
 
     let mut notes = Vec::new();

@@ -13,9 +13,9 @@ use overlay_control::{ApiError, Code};
 use overlay_director::definitions::ProposalReview;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::membership::{GrantRefusal, GrantTable, Taken, grants_after};
-use overlay_routing::ownership::Owner;
-use overlay_routing::rib::{Claim, Refusal};
+use overlay_routing::membership::{GrantRefusal, GrantTable, TakenRanges, grants_after};
+use overlay_routing::ownership::PrefixOwner;
+use overlay_routing::rib::{ClaimRefusal, RouteClaim};
 use overlay_wire::gossip::body::FEATURE_SHARING;
 use overlay_wire::membership::{Certificate, GrantAction, Regrant, Rights};
 use overlay_wire::{HostId, Prefix};
@@ -227,7 +227,7 @@ impl MembershipRequests {
         let signed = view.members.iter().filter_map(|member| member.authority.certificate()).chain(&own);
         // The range of services is a local setting: it must not keep a grant from ending.
         let services = config.services.cidr.iter().filter(|_| action == GrantAction::Give);
-        let taken = Taken {
+        let taken = TakenRanges {
             overlay: config.overlay.pool.iter().chain(services).copied().collect(),
             certificates: signed.map(|signed| &signed.certificate).collect(),
         };
@@ -261,7 +261,7 @@ impl MembershipRequests {
     }
 
     fn outcome(&self, member: HostId, name: &str, prefix: Prefix, action: GrantAction) -> Vec<String> {
-        let owner = if member == self.host_info.id { Owner::Local } else { Owner::Member(member) };
+        let owner = if member == self.host_info.id { PrefixOwner::Local } else { PrefixOwner::Member(member) };
         let view = self.gossip_view.view.load();
         let announced = view.rib.claims().iter().find(|claim| claim.owner == owner && prefix.covers(&claim.prefix));
         let (verb, next) = match action {
@@ -278,8 +278,8 @@ impl MembershipRequests {
 }
 
 /// The command that grants a refused claim, if it was refused for lack of a grant.
-pub(crate) fn grant_for(claim: &Claim) -> Option<String> {
-    (claim.is_certified() && claim.refusal == Some(Refusal::OutsideAllow))
+pub(crate) fn grant_for(claim: &RouteClaim) -> Option<String> {
+    (claim.is_certified() && claim.refusal == Some(ClaimRefusal::OutsideAllow))
         .then(|| grant_command(claim.prefix, &claim.name))
 }
 

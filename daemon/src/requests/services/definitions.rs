@@ -7,7 +7,7 @@ use overlay_control::api::{BaseVersion, ChangeSet, DefinitionChange, Done, Respo
 use overlay_control::{ApiError, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::service::Definition;
 
@@ -77,7 +77,7 @@ impl DefinitionArea for ServiceDefinitions {
         Box::pin(async { tokio::task::spawn_blocking(review).await.map_err(|_| ended("review of services")) })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         let text = entry.text_at(now_ms)?;
         Some(Definition::parse(entry.key(), text).map_or_else(|_| text.to_owned(), |definition| definition.to_text()))
     }
@@ -87,7 +87,7 @@ impl DefinitionArea for ServiceDefinitions {
         services.into_iter().map(|(key, definition)| (key, definition.to_text())).collect()
     }
 
-    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+    fn is_exported(&self, entry: &DefinitionEntry, now_ms: u64) -> bool {
         entry.text_at(now_ms).is_some_and(|text| !is_configured(text) && Definition::parse(entry.key(), text).is_ok())
     }
 

@@ -12,7 +12,7 @@ use overlay_control::api::{
 };
 use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 
@@ -149,7 +149,7 @@ impl DefinitionArea for EdgeRequests {
         keys.filter_map(|key| Some((key.clone(), EdgeDefinition::in_force(current, key, now_ms)?.to_text()))).collect()
     }
 
-    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+    fn is_exported(&self, entry: &DefinitionEntry, now_ms: u64) -> bool {
         entry.text_at(now_ms).is_some_and(|text| EdgeDefinition::parse(entry.key(), text).is_ok())
     }
 

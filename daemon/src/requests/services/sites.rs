@@ -10,9 +10,9 @@ use overlay_definitions::definition::key_named;
 use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
-use overlay_director::definitions::{Proposal, ProposalReview, Verdict, no_right};
+use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict, no_right};
 use overlay_director::sites::{self, GossipInputs, SiteContext, SiteInputs, SitePlanner, trusted_servers};
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
 use tokio::time::timeout;
@@ -76,13 +76,17 @@ impl DefinitionArea for SiteRequests {
         Box::pin(async { self.coordinator.apply_write().await.map(|()| Vec::new()) })
     }
 
-    fn verdict_notes<'a>(&'a self, current: &'a Definitions, edits: &'a [Edit]) -> AreaFuture<'a, Vec<String>> {
+    fn verdict_notes<'a>(
+        &'a self,
+        current: &'a Definitions,
+        edits: &'a [DefinitionEdit],
+    ) -> AreaFuture<'a, Vec<String>> {
         let current = current.clone();
         let edits = edits.to_vec();
         Box::pin(self.consult(unix_ms(), move |here| sites::verdict_notes(&current, &edits, here)))
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         meaning::text_at(&self.writer.current(), entry, now_ms).map(String::from)
     }
 }
@@ -101,8 +105,8 @@ impl SiteRequests {
             ))),
             SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
             SiteRequest::Forget { name } => self.forget(&name).await,
-            SiteRequest::Confirm => self.give_verdict(Verdict::Confirm).await,
-            SiteRequest::Rollback => self.give_verdict(Verdict::Rollback).await,
+            SiteRequest::Confirm => self.give_verdict(TrialVerdict::Confirm).await,
+            SiteRequest::Rollback => self.give_verdict(TrialVerdict::Rollback).await,
             SiteRequest::Figures => {
                 self.check_proxy()?;
                 Ok(Response::SiteFigures(self.coordinator.read().site_metrics().cloned().collect()))
@@ -150,7 +154,7 @@ impl SiteRequests {
         Ok(done(answer.changed, answer.notes))
     }
 
-    async fn give_verdict(&self, verdict: Verdict) -> Result<Response, ApiError> {
+    async fn give_verdict(&self, verdict: TrialVerdict) -> Result<Response, ApiError> {
         let answer = self.writer.end_trials(&[self], verdict, None).await?.report.into_done()?;
         Ok(done(answer.changed, answer.notes))
     }

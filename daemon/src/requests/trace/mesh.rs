@@ -10,7 +10,7 @@ use overlay_control::api::{MESH_STEP, REQUESTS_STEP, TraceOutcome, TraceStep};
 use overlay_dataplane::policy::RequestInspection;
 use overlay_dataplane::service::{FrontendClients, MeshTable};
 use overlay_dataplane::{DropReason, FlowTuple, PacketTables};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::gossip::trace::{MAX_STEP_TEXT, MAX_STEPS};
 use overlay_wire::gossip::{self, TracedPacket};
 use overlay_wire::packet::protocol;
@@ -38,7 +38,7 @@ impl PacketTracer {
             {
                 return None;
             }
-            (Some(Owner::Member(host)), _) => {
+            (Some(PrefixOwner::Member(host)), _) => {
                 let host = self.gossip_view.name_of(host, &self.peer_table);
                 let text =
                     format!("{start}: the connection passes the proxy of {host}, whose state a trace there shows");
@@ -94,7 +94,7 @@ impl PacketTracer {
     pub(super) async fn checks(&self, packet: &TracedPacket, steps: &[TraceStep]) -> Result<Vec<RequestCheck>, String> {
         let found = steps.iter().find(|step| step.step == REQUESTS_STEP && step.outcome == TraceOutcome::Pass);
         let Some(TraceStep { host: name, .. }) = found else { return Ok(Vec::new()) };
-        let Some(Owner::Member(host)) = self.owner(packet.dst) else { return Ok(self.own_checks(packet)) };
+        let Some(PrefixOwner::Member(host)) = self.owner(packet.dst) else { return Ok(self.own_checks(packet)) };
         let mut text = String::new();
         for size in PAGES {
             let (page, _) = self.ask_part(host, &TracedPacket { size, ..*packet }).await;

@@ -8,7 +8,7 @@ use overlay_control::api::{BalancerCandidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Backend, Frontend, FrontendClients, NatContext};
 use overlay_plumbing::tables::external_ports::ExternalPortTarget;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
@@ -48,7 +48,9 @@ impl PacketTracer {
     pub(super) fn check_translated_here(&self, packet: &TracedPacket) -> Result<(), ApiError> {
         let table = self.packet_path.shared.services.load();
         let frontend = table.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol);
-        let (Some(frontend), Some(Owner::Member(host))) = (frontend, self.owner(packet.src)) else { return Ok(()) };
+        let (Some(frontend), Some(PrefixOwner::Member(host))) = (frontend, self.owner(packet.src)) else {
+            return Ok(());
+        };
         let service = &frontend.service;
         let Some(policy) = self.kubernetes.receiver.lock().tables().service(service).map(|it| it.internal_traffic)
         else {
@@ -65,7 +67,7 @@ impl PacketTracer {
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
-        self.owner(address) == Some(Owner::Local)
+        self.owner(address) == Some(PrefixOwner::Local)
     }
 
     /// The target of a packet to a service's address: a description, and an address if it has one. `None` for other
@@ -115,7 +117,7 @@ impl PacketTracer {
         let service = &frontend.service;
         if is_kubernetes(service) {
             let translator = &self.packet_path.shared.translator;
-            let client = if matches!(self.owner(packet.src), Some(Owner::Member(_))) {
+            let client = if matches!(self.owner(packet.src), Some(PrefixOwner::Member(_))) {
                 ClientLocation::Remote
             } else {
                 ClientLocation::Local {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowTuple, OwnerLocation, PacketTables};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
@@ -84,7 +84,7 @@ impl PacketTracer {
     pub(super) fn announcement_advice(&self, address: IpAddr) -> Option<String> {
         let best = self.gossip_view.view.load().rib.why_ip(address).best;
         let claim =
-            best.filter(|claim| matches!(claim.owner, Owner::Foreign(_)) && !claim.prefix.is_default_route())?;
+            best.filter(|claim| matches!(claim.owner, PrefixOwner::Foreign(_)) && !claim.prefix.is_default_route())?;
 
         let config = self.settings.config.load();
         let host = &config.node.name;

@@ -6,7 +6,7 @@ use std::pin::Pin;
 
 use overlay_control::ApiError;
 use overlay_director::definitions::{Proposal, ProposalReview};
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 
 /// The future of an asynchronous method of [`DefinitionArea`].
@@ -26,12 +26,16 @@ pub(crate) trait DefinitionArea: Debug + Send + Sync {
     }
 
     /// Returns warnings about edits that end trials.
-    fn verdict_notes<'a>(&'a self, _current: &'a Definitions, _edits: &'a [Edit]) -> AreaFuture<'a, Vec<String>> {
+    fn verdict_notes<'a>(
+        &'a self,
+        _current: &'a Definitions,
+        _edits: &'a [DefinitionEdit],
+    ) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns a version's text in the plain form that requests use, or `None` for a removal.
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         entry.text_at(now_ms).map(str::to_owned)
     }
 
@@ -42,7 +46,7 @@ pub(crate) trait DefinitionArea: Debug + Send + Sync {
     }
 
     /// Whether [`Self::export`] has a version.
-    fn is_exported(&self, entry: &Entry, now_ms: u64) -> bool {
+    fn is_exported(&self, entry: &DefinitionEntry, now_ms: u64) -> bool {
         self.plain_text(entry, now_ms).is_some()
     }
 

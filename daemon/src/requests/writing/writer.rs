@@ -12,9 +12,9 @@ use std::time::Duration;
 use overlay_control::api::{BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, PruneRequest};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, check_pruning, no_right, refusal};
-use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
+use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
-use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{Key, Kind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -47,7 +47,7 @@ pub(crate) struct DefinitionWriter {
 pub(crate) struct CommittedChange {
     pub(crate) report: ChangeReport,
     /// The versions that it has written.
-    pub(crate) entries: Vec<Arc<Entry>>,
+    pub(crate) entries: Vec<Arc<DefinitionEntry>>,
 }
 
 /// This host's exclusive right to change definitions.
@@ -139,7 +139,7 @@ impl DefinitionWriter {
     pub(crate) async fn end_trials(
         &self,
         areas: &[&dyn DefinitionArea],
-        verdict: Verdict,
+        verdict: TrialVerdict,
         id: Option<TrialId>,
     ) -> Result<CommittedChange, ApiError> {
         let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
@@ -147,7 +147,8 @@ impl DefinitionWriter {
 
         // Hosts that do not answer must not make a confirmation late.
         let place = self.enter_queue().await?;
-        let deadline_ms = end_request.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == Verdict::Confirm);
+        let deadline_ms =
+            end_request.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == TrialVerdict::Confirm);
         let timeout_ms = deadline_ms.map(|end_ms| end_ms.saturating_sub(unix_ms() + CONFIRMATION_MARGIN_MS));
         let transaction = self.lock(place, timeout_ms.map(Duration::from_millis)).await?;
 
@@ -176,18 +177,18 @@ impl DefinitionWriter {
         &self,
         areas: &[&dyn DefinitionArea],
         current: &Definitions,
-        verdict: Verdict,
-        edits: Vec<Edit>,
+        verdict: TrialVerdict,
+        edits: Vec<DefinitionEdit>,
     ) -> Result<ProposalReview, ApiError> {
-        let done = if verdict == Verdict::Confirm { "confirmed" } else { "rolled back" };
-        let keys: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
+        let done = if verdict == TrialVerdict::Confirm { "confirmed" } else { "rolled back" };
+        let keys: BTreeSet<&Key> = edits.iter().map(DefinitionEdit::key).collect();
         let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
         let mut notes = vec![format!("{done}: {}", first_names(keys.into_iter().map(name)))];
 
         let mut authors = BTreeSet::new();
         let mut active = Vec::new();
         for edit in &edits {
-            let Edit::EndTrial { key, version, .. } = edit else { continue };
+            let DefinitionEdit::EndTrial { key, version, .. } = edit else { continue };
             let mut versions = current.entries_of(key).iter().enumerate();
             let Some((place, tried)) = versions.find(|(_, entry)| entry.id() == *version) else { continue };
 
@@ -319,8 +320,8 @@ impl DefinitionWriter {
 async fn store(
     state: Arc<DefinitionState>,
     lock: WriteLockGuard,
-    edits: Vec<Edit>,
-) -> Result<(Vec<Arc<Entry>>, Vec<String>), ApiError> {
+    edits: Vec<DefinitionEdit>,
+) -> Result<(Vec<Arc<DefinitionEntry>>, Vec<String>), ApiError> {
     let director = &lock.director;
     let file = state.lock_file().await;
     let signed = director.call(|done| DirectorRequest::Definitions(StoreRequest::Sign(edits, done))).await?;
@@ -347,7 +348,7 @@ async fn store(
     Ok((entries, notes))
 }
 
-fn may_stop_an_attack(entry: &Entry) -> bool {
+fn may_stop_an_attack(entry: &DefinitionEntry) -> bool {
     match entry.key().kind {
         Kind::DEVICE => entry.version().content.text.is_none(),
         kind => matches!(kind, Kind::POLICY | Kind::GRANT),
@@ -377,8 +378,8 @@ fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request
 }
 
 /// Names the definitions whose trial goes on, because these edits do not touch them.
-fn note_on_earlier_trials(current: &Definitions, edits: &[Edit]) -> Option<String> {
-    let edited: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
+fn note_on_earlier_trials(current: &Definitions, edits: &[DefinitionEdit]) -> Option<String> {
+    let edited: BTreeSet<&Key> = edits.iter().map(DefinitionEdit::key).collect();
     let on_trial = trial::running(current, unix_ms()).into_iter().flat_map(|trial| trial.keys);
 
     let names = first_names(on_trial.filter(|key| !edited.contains(key)).map(|key| key.to_string()));

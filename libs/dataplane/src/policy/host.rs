@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_routing::networks::Networks;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
@@ -76,7 +76,12 @@ impl HostPolicy {
     /// Like [`Self::new`] on a Kubernetes node, as [`KubernetesNode`](super::KubernetesNode) describes it. Its ports stay closed to internal networks.
     /// Rules between two pods are kept, because they exempt translated flows from the pod policy.
     #[must_use]
-    pub fn of_node(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix], networks: &Networks) -> Self {
+    pub fn of_node(
+        set: &PolicySet,
+        hosts: &impl HostResolver,
+        containers: &[Prefix],
+        networks: &ClusterNetworks,
+    ) -> Self {
         let mut policy = Self { is_node: true, ..Self::default() }.with_rules(set, hosts, containers);
         let internal = own_internal_blocks(networks);
         if default::admits(policy.default, EndClass::Member)
@@ -203,7 +208,7 @@ impl HostPolicy {
     /// Appends rules for the ports of this host that registrations have opened. The ports stay closed to
     /// internal networks.
     #[must_use]
-    pub fn with_served(mut self, served: &ServedPorts, networks: &Networks) -> Self {
+    pub fn with_served(mut self, served: &ServedPorts, networks: &ClusterNetworks) -> Self {
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
             self.open("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
         }
@@ -212,7 +217,7 @@ impl HostPolicy {
 
     /// Opens the ports of this host's HTTP proxy in the same way, on all its addresses.
     #[must_use]
-    pub fn with_proxy(mut self, proxies: &ProxyPorts, networks: &Networks) -> Self {
+    pub fn with_proxy(mut self, proxies: &ProxyPorts, networks: &ClusterNetworks) -> Self {
         for port in proxies.own() {
             let family = Prefix::truncating(port.at.ip(), 0).expect("length 0 fits every family");
             self.open("proxy", family, &[port.at], networks);
@@ -226,7 +231,7 @@ impl HostPolicy {
         self
     }
 
-    fn open(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &Networks) {
+    fn open(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &ClusterNetworks) {
         let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
         // A rule without ports would match all of them.
         if ranges.is_empty() || !default::admits(self.default, EndClass::Member) {
@@ -358,7 +363,7 @@ impl HostPolicy {
 }
 
 /// This host's blocks of internal networks.
-fn own_internal_blocks(networks: &Networks) -> AddressSet {
+fn own_internal_blocks(networks: &ClusterNetworks) -> AddressSet {
     let internal = networks.iter().filter(|(_, network)| network.options.internal);
     let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
     AddressSet::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
@@ -368,7 +373,7 @@ fn own_internal_blocks(networks: &Networks) -> AddressSet {
 mod tests {
     use std::sync::Arc;
 
-    use overlay_routing::address_labels::{HostLabels, Identities};
+    use overlay_routing::address_labels::{AddressLabels, HostLabels};
 
     use super::*;
 
@@ -405,12 +410,12 @@ mod tests {
 
     #[test]
     fn label_names_the_hosts_end_only_if_the_host_carries_it_or_is_a_node() {
-        struct Labelled(Identities);
+        struct Labelled(AddressLabels);
         impl HostResolver for Labelled {
             fn prefixes(&self, _: &str) -> Option<Vec<Prefix>> {
                 None
             }
-            fn identities(&self) -> Option<&Identities> {
+            fn identities(&self) -> Option<&AddressLabels> {
                 Some(&self.0)
             }
         }
@@ -418,14 +423,14 @@ mod tests {
             (IpAddr::from([10, 42, 1, last]), Arc::new([("role".to_owned(), role.to_owned())].into()))
         });
         let own = Arc::new(HostLabels { addresses: labelled.into_iter().collect() });
-        let hosts = Labelled(Identities::new([(None, own)].into(), Vec::new()));
+        let hosts = Labelled(AddressLabels::new([(None, own)].into(), Vec::new()));
         let set = "deny any from role=web to role=db\ndeny any from role=web to role=host\n\
                    deny any from role=host to role=db\ndeny any from role=web to any\ndeny any from any to role=db";
         let (set, containers) = (set.parse().unwrap(), ["10.42.1.0/24".parse().unwrap()]);
         let plain = HostPolicy::new(&set, &hosts, &containers);
         assert_eq!(numbers(&plain, HostDirection::ToHost), [1, 3]);
         assert_eq!(numbers(&plain, HostDirection::ToContainer), [2, 4]);
-        let node = HostPolicy::of_node(&set, &hosts, &containers, &Networks::default());
+        let node = HostPolicy::of_node(&set, &hosts, &containers, &ClusterNetworks::default());
         assert_eq!(node.written_rules(HostDirection::ToContainer).len(), 5);
     }
 

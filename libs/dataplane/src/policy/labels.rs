@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
@@ -73,7 +73,7 @@ impl RulesByLabel {
 
 impl LabelIndex {
     /// Indexes the rules that use labels; the index is empty if there are none.
-    pub(super) fn new(rules: &[Rule], identities: Option<&Identities>) -> Self {
+    pub(super) fn new(rules: &[Rule], identities: Option<&AddressLabels>) -> Self {
         let (mut from, mut to) = (RulesByLabel::default(), RulesByLabel::default());
         for (number, rule) in (0u32..).zip(rules) {
             for (selector, list) in [(&rule.from, &mut from), (&rule.to, &mut to)] {
@@ -90,7 +90,7 @@ impl LabelIndex {
     }
 
     /// The index of the same rules for other addresses. Those with unchanged labels keep their classes.
-    pub(super) fn with_identities(&self, identities: &Identities) -> Self {
+    pub(super) fn with_identities(&self, identities: &AddressLabels) -> Self {
         let Some(rules) = &self.rules else { return Self::default() };
         let unknown = |prefix: &Prefix| (*prefix, (Arc::clone(&rules.unknown), None));
         let mut entries: Vec<_> = identities.uncertain().iter().map(unknown).collect();

@@ -37,8 +37,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_routing::address_labels::Identities;
-use overlay_routing::networks::Networks;
+use overlay_routing::address_labels::AddressLabels;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyDirection;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
@@ -287,7 +287,7 @@ pub trait HostResolver {
     }
 
     /// The labels by address, if they are known.
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         None
     }
 }
@@ -383,7 +383,7 @@ impl CompiledPolicy {
 
     /// Isolates these networks from each other.
     #[must_use]
-    pub fn with_networks(self, networks: &Networks) -> Self {
+    pub fn with_networks(self, networks: &ClusterNetworks) -> Self {
         Self { networks: NetworkIndex::new(networks), ..self }
     }
 

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use overlay_routing::fib::Fib;
-use overlay_routing::networks::Networks;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::Prefix;
 
 use super::{DefaultReason, FlowTuple};
@@ -30,7 +30,7 @@ enum IsolationZone {
 }
 
 impl NetworkIndex {
-    pub(super) fn new(networks: &Networks) -> Self {
+    pub(super) fn new(networks: &ClusterNetworks) -> Self {
         // A host's first address is `.1`. Clients of public addresses appear as its `.3`.
         let gateway = |host: &IpAddr| Prefix::truncating(*host, if host.is_ipv4() { 30 } else { 126 }).ok()?.nth(3);
         let hosts = networks.hosts().iter().copied().chain(networks.hosts().iter().filter_map(gateway));
@@ -95,7 +95,7 @@ impl NetworkIndex {
 mod tests {
     use std::collections::BTreeMap;
 
-    use overlay_routing::networks::Announcement;
+    use overlay_routing::networks::NetworkAnnouncement;
     use overlay_routing::rib::{LocalClaims, Rib, RibInput};
     use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
     use overlay_wire::policy::Action;
@@ -117,7 +117,7 @@ mod tests {
     }
 
     /// A host whose prefix has a block of an open and one of an internal network.
-    fn networks() -> Networks {
+    fn networks() -> ClusterNetworks {
         let entry = |block: &str, internal| NetworkEntry {
             options: NetworkOptions { internal, ..NetworkOptions::default() },
             blocks: vec![block.parse().expect("a prefix in a test")],
@@ -128,8 +128,8 @@ mod tests {
         let prefixes = vec!["10.42.1.0/24".parse().expect("a prefix in a test")];
         let local = LocalClaims { name: "h1".to_owned(), prefixes, announced: Vec::new() };
         let rib = Rib::build(&RibInput { local, ..RibInput::default() });
-        let own = Announcement { host: None, name: "h1".to_owned(), decides: true, networks };
-        Networks::new(&[own], &rib, vec![address(HOST)])
+        let own = NetworkAnnouncement { host: None, name: "h1".to_owned(), decides: true, networks };
+        ClusterNetworks::new(&[own], &rib, vec![address(HOST)])
     }
 
     fn policy(text: &str) -> CompiledPolicy {

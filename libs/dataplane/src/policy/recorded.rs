@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, Role};
@@ -48,14 +48,14 @@ pub struct FilteredEnd<'a> {
 }
 
 /// Resolves no name, so that only labels and prefixes are compiled.
-struct OnlyLabels(Identities);
+struct OnlyLabels(AddressLabels);
 
 impl HostResolver for OnlyLabels {
     fn prefixes(&self, _name: &str) -> Option<Vec<Prefix>> {
         None
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.0)
     }
 }
@@ -66,7 +66,7 @@ impl RecordedFilter {
     pub fn new(set: &PolicySet) -> Self {
         let labelled = |rule: &Rule| Rule { from: as_label(&rule.from), to: as_label(&rule.to), ..rule.clone() };
         let with_labels = PolicySet { default: set.default, rules: set.rules.iter().map(labelled).collect() };
-        let mut policy = CompiledPolicy::compile(&with_labels, &OnlyLabels(Identities::default()));
+        let mut policy = CompiledPolicy::compile(&with_labels, &OnlyLabels(AddressLabels::default()));
         // Devices and queries go by the kinds of the selectors as they were written.
         policy.set = Arc::new(set.clone());
         policy.matcher.queries = query_rules(0..set.rules.len() as u32, &set.rules);

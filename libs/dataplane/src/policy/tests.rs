@@ -107,7 +107,7 @@ fn ten_thousand_rules_find_the_last() {
 }
 
 /// Resolves every name to the same prefix.
-struct Everything(Option<&'static str>, Identities);
+struct Everything(Option<&'static str>, AddressLabels);
 
 impl HostResolver for Everything {
     fn prefixes(&self, _: &str) -> Option<Vec<Prefix>> {
@@ -122,7 +122,7 @@ impl HostResolver for Everything {
         self.prefixes(name)
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.1)
     }
 }
@@ -132,7 +132,7 @@ fn recompiled_rule_follows_a_name_that_moves() {
     for name in ["host:a", "net:a", "service:a"] {
         let mut compiled = policy(&format!("default open\ndeny any from any to {name}"));
         for index in [None, Some("10.42.2.0/24"), Some("10.42.3.0/24"), Some("10.42.2.0/24"), None, None] {
-            compiled = compiled.recompile(&compiled.set, &Everything(index, Identities::default()));
+            compiled = compiled.recompile(&compiled.set, &Everything(index, AddressLabels::default()));
             let decision = compiled.decide(&tuple("10.42.1.5", "10.42.2.5", 6, 80), EndClass::Member, EndClass::Member);
             assert_eq!(decision.allows(), index != Some("10.42.2.0/24"), "{name} at {index:?}");
             assert_eq!(compiled.warnings().is_empty(), index.is_some());

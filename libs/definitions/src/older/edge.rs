@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routing::definitions::Import;
-use overlay_routing::gossip::{MemberView, Mirror};
+use overlay_routing::definitions::ImportedVersion;
+use overlay_routing::gossip::{MemberView, MirrorScope};
 use overlay_services::edge::{DefinitionKey, LegacyEdgeStore};
 use overlay_wire::definition::{Author, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
@@ -15,7 +15,7 @@ use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
 #[must_use]
-pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &Author) -> Vec<Import> {
+pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &Author) -> Vec<ImportedVersion> {
     let versions = legacy.all().into_iter();
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
@@ -60,9 +60,9 @@ pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefi
     });
 
     let published = match here.gossip.mirror() {
-        Mirror::Nothing => BTreeMap::new(),
-        Mirror::Own => legacy.own(),
-        Mirror::All => legacy.all(),
+        MirrorScope::Nothing => BTreeMap::new(),
+        MirrorScope::Own => legacy.own(),
+        MirrorScope::All => legacy.all(),
     };
     here.gossip.publish_table::<EdgeDefinitions>(&published, &[], here.now);
 

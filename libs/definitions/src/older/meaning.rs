@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::site::{self, KeyTable};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
@@ -23,12 +23,12 @@ const KINDS: [Kind; 3] = [Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES];
 
 /// Returns the active text of a version, with all that it means written out.
 #[must_use]
-pub fn text_at<'a>(store: &Definitions, entry: &'a Entry, now_ms: u64) -> Option<Cow<'a, str>> {
+pub fn text_at<'a>(store: &Definitions, entry: &'a DefinitionEntry, now_ms: u64) -> Option<Cow<'a, str>> {
     entry.text_at(now_ms).map(|text| explicit(store, entry, text, now_ms))
 }
 
 /// The same for one of a version's texts.
-pub(crate) fn explicit<'a>(store: &Definitions, entry: &Entry, text: &'a str, now_ms: u64) -> Cow<'a, str> {
+pub(crate) fn explicit<'a>(store: &Definitions, entry: &DefinitionEntry, text: &'a str, now_ms: u64) -> Cow<'a, str> {
     let key = entry.key();
     if !entry.version().is_imported() || !KINDS.contains(&key.kind) || has_later_key(key, text) {
         return text.into();

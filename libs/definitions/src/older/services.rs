@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_routing::definitions::Import;
-use overlay_routing::definitions::Register;
-use overlay_routing::gossip::{Gossip, MemberView, Mirror};
+use overlay_routing::definitions::ImportedVersion;
+use overlay_routing::definitions::VersionRegister;
+use overlay_routing::gossip::{Gossip, MemberView, MirrorScope};
 use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Definition;
@@ -40,7 +40,7 @@ impl PlainServices {
 #[derive(Debug, Default)]
 pub struct ServiceMirror {
     /// `None` before the first publication.
-    mirror: Option<Mirror>,
+    mirror: Option<MirrorScope>,
     place: HostZone,
     published: PlainServices,
 }
@@ -135,8 +135,8 @@ impl ServiceMirror {
         let mut published = PlainServices::default();
         published.adopt(all, |name, _| match mirror {
             // A member that goes back to an older release has no services in its file, and needs these records at once.
-            Mirror::Nothing | Mirror::Own => !all.copies.contains(name),
-            Mirror::All => true,
+            MirrorScope::Nothing | MirrorScope::Own => !all.copies.contains(name),
+            MirrorScope::All => true,
         });
 
         if self.mirror.is_none() || published != self.published || place != self.place {
@@ -171,7 +171,7 @@ fn contested_versions<'a>(
 }
 
 fn awaits_import(here: &ExchangeContext<'_>, name: &str, version: &TimedDefinition) -> bool {
-    match here.gossip.definitions().register(&Key::new(Kind::SERVICE, name)).map(Register::newest) {
+    match here.gossip.definitions().register(&Key::new(Kind::SERVICE, name)).map(VersionRegister::newest) {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
         None => !version.is_expired(here.unix_ms),
     }
@@ -181,7 +181,7 @@ fn updates(
     known: &ParsedDefinitions<Definition>,
     versions: &BTreeMap<String, TimedDefinition>,
     author: &Author,
-) -> Vec<Import> {
+) -> Vec<ImportedVersion> {
     let keyed = versions.iter().map(|(name, version)| (Key::new(Kind::SERVICE, name), version));
     let updates = keyed.filter(|(key, version)| is_update(known, key, version));
     updates.map(|(key, version)| import_of(key, version, author.clone())).collect()
@@ -193,7 +193,7 @@ fn configured_imports(
     known: &ParsedDefinitions<Definition>,
     saved: &PlainServices,
     own: &Author,
-) -> Vec<Import> {
+) -> Vec<ImportedVersion> {
     let mut imports = Vec::new();
     for name in here.config.services.definitions.keys() {
         let Some(version) = saved.definitions.get(name) else { continue };

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{ProxyTables, SiteText};
 use overlay_routes::closed::is_closed;
-use overlay_routing::definitions::{Definitions, Entry, Import};
-use overlay_routing::gossip::Mirror;
+use overlay_routing::definitions::{DefinitionEntry, Definitions, ImportedVersion};
+use overlay_routing::gossip::MirrorScope;
 use overlay_services::legacy_store::{LegacyDefinition, LegacyStore};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key};
@@ -43,7 +43,7 @@ pub struct OlderEntry {
 impl OlderEntry {
     /// Converts it on the host `own`, unless it is invalid.
     #[must_use]
-    pub fn into_import(self, own: &Author) -> Option<Import> {
+    pub fn into_import(self, own: &Author) -> Option<ImportedVersion> {
         let host = if self.is_own { own.host } else { UNKNOWN_HOST };
         import(&self.key, self.timed, Author { host, name: own.name.clone() })
     }
@@ -52,7 +52,7 @@ impl OlderEntry {
 /// The versions in members' documents that the store lacks. They wait while they are dated in the future, or while their
 /// publisher is not known as an older author.
 #[derive(Debug, Default)]
-pub struct SiteImporter(BTreeMap<HostId, Vec<Import>>);
+pub struct SiteImporter(BTreeMap<HostId, Vec<ImportedVersion>>);
 
 impl SiteImporter {
     /// Takes the entries of a member's document.
@@ -70,7 +70,7 @@ impl SiteImporter {
         revoked: &BTreeSet<HostId>,
         name_of: impl Fn(HostId) -> String,
         now_ms: u64,
-    ) -> Vec<Import> {
+    ) -> Vec<ImportedVersion> {
         let mut ready = Vec::new();
         for (host, pending) in &mut self.0 {
             pending.retain(|import| is_newer(import, store));
@@ -98,12 +98,12 @@ impl SiteImporter {
 
 /// Returns the definitions for this host's document.
 #[must_use]
-pub fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms: u64) -> Entries {
-    if mirror == Mirror::Nothing {
+pub fn mirrored(store: &Definitions, mirror: MirrorScope, own: HostId, now_ms: u64) -> Entries {
+    if mirror == MirrorScope::Nothing {
         return Entries::new();
     }
 
-    let published = copies(store, own, now_ms).into_iter().filter(|entry| entry.is_own || mirror == Mirror::All);
+    let published = copies(store, own, now_ms).into_iter().filter(|entry| entry.is_own || mirror == MirrorScope::All);
     published.map(|entry| (entry.key, entry.timed)).collect()
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> 
     content.text.iter_mut().chain(before_trial)
 }
 
-fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Import> {
+fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<ImportedVersion> {
     if !Content::is_valid(key, &timed) {
         return None;
     }
@@ -186,19 +186,19 @@ fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Impor
             None => {}
         }
     }
-    Some(Import { key: key_of(key.0, &key.1)?, rank: timed.at_ms, content, author })
+    Some(ImportedVersion { key: key_of(key.0, &key.1)?, rank: timed.at_ms, content, author })
 }
 
-fn is_newer(import: &Import, store: &Definitions) -> bool {
+fn is_newer(import: &ImportedVersion, store: &Definitions) -> bool {
     let newest = store.register(&import.key).map(|register| register.newest().version());
     newest.is_none_or(|newest| (import.rank, &import.content) > (newest.rank, &newest.content))
 }
 
-fn is_removed(entry: &Entry, now_ms: u64) -> bool {
+fn is_removed(entry: &DefinitionEntry, now_ms: u64) -> bool {
     entry.text_at(now_ms).is_none() && entry.trial_at(now_ms).is_none()
 }
 
-fn is_forgotten(entry: &Entry, now_ms: u64) -> bool {
+fn is_forgotten(entry: &DefinitionEntry, now_ms: u64) -> bool {
     let removal: Timed<Content> = Timed { at_ms: entry.version().rank, definition: None };
     is_removed(entry, now_ms) && removal.is_expired(now_ms)
 }

@@ -2,7 +2,7 @@
 
 use overlay_control::api::ChangeSource;
 use overlay_routes::site;
-use overlay_routing::definitions::{Definitions, Edit, Entry, Import};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, ImportedVersion};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Version};
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ fn key() -> Key {
 
 /// Returns a store with what 0.3.0 has written.
 fn imported(definitions: &[(Key, Value)]) -> Definitions {
-    let imports = definitions.iter().map(|(key, table)| Import {
+    let imports = definitions.iter().map(|(key, table)| ImportedVersion {
         key: key.clone(),
         rank: 5,
         content: Content { text: Some(table.to_string()), trial: None },
@@ -36,7 +36,7 @@ fn written(table: &Value, imported_rank: u64) -> Definitions {
     let version = Version { rank: 9, at_ms: 9, imported_rank, history: vec![Branch { id: 1, length: 1 }], ..old };
 
     let mut store = Definitions::default();
-    store.extend([Entry::new(version, None).into()]);
+    store.extend([DefinitionEntry::new(version, None).into()]);
     store
 }
 
@@ -89,7 +89,7 @@ fn file_from_0_3_changes_nothing_and_its_trial_goes_back_to_the_old_meaning() {
         Proposal { current, changes: [].into(), trial_ms: Some(1000), source: ChangeSource::File, now_ms: 10 };
     assert!(proposal.edit(&key(), Some(site::text(table))).is_none());
 
-    let Some(Edit::Write { content, .. }) = proposal.edit(&key(), None) else { panic!("no removal") };
+    let Some(DefinitionEdit::Write { content, .. }) = proposal.edit(&key(), None) else { panic!("no removal") };
     assert!(content.trial.unwrap().before.unwrap().contains(r#""normalise_paths":true"#));
 }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use overlay_routing::definitions::Import;
+use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::is_service_name;
@@ -20,9 +20,9 @@ pub(super) fn is_update<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, 
     }
 }
 
-pub(super) fn import_of<T: StoredText>(key: Key, version: &Timed<T>, author: Author) -> Import {
+pub(super) fn import_of<T: StoredText>(key: Key, version: &Timed<T>, author: Author) -> ImportedVersion {
     let content = Content { text: version.definition.as_ref().map(T::to_text), trial: None };
-    Import { key, rank: version.at_ms, content, author }
+    ImportedVersion { key, rank: version.at_ms, content, author }
 }
 
 /// Returns the versions for the older formats: all definitions, and the newest removals.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routes::{ProxyDefinition, site};
-use overlay_routing::definitions::Edit;
+use overlay_routing::definitions::DefinitionEdit;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::body::FEATURE_MESH;
@@ -81,7 +81,7 @@ fn omit_keys_unknown_to_0_4(proposal: &Proposal, members: &[MemberView], review:
 
     let mut names = BTreeSet::new();
     for edit in &mut review.edits {
-        let Edit::Write { key, content, .. } = edit else { continue };
+        let DefinitionEdit::Write { key, content, .. } = edit else { continue };
         if proposal.current.text(key, proposal.now_ms).and_then(without_keys_of_0_5).is_some() {
             continue;
         }
@@ -110,7 +110,7 @@ fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut ProposalR
         return;
     }
 
-    let edited: BTreeSet<Key> = review.edits.iter().map(Edit::key).cloned().collect();
+    let edited: BTreeSet<Key> = review.edits.iter().map(DefinitionEdit::key).cloned().collect();
     let changes_proxy = edited.iter().any(|key| key.kind == Kind::PROXY);
     let mut closed = BTreeSet::new();
     let mut closing_hosts = BTreeSet::new();

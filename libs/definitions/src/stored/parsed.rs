@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::Key;
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::SpecError;
@@ -16,7 +16,7 @@ use super::StoredText;
 #[derive(Debug)]
 pub struct ParsedVersion<T> {
     /// The version.
-    pub entry: Arc<Entry>,
+    pub entry: Arc<DefinitionEntry>,
     /// Its time is the one that older releases see, so that all hosts settle conflicts over addresses alike.
     pub timed: Timed<T>,
 }

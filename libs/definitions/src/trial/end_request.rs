@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use overlay_control::{ApiError, Code, first_names};
-use overlay_routing::definitions::{Definitions, Edit, Entry, Register, TrialStage, Verdict};
+use overlay_routing::definitions::{
+    DefinitionEdit, DefinitionEntry, Definitions, TrialStage, TrialVerdict, VersionRegister,
+};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind, TrialId};
 
@@ -22,7 +24,7 @@ const NOTHING_TRIED: &str = "nothing is on trial, because the last change was ac
 #[derive(Debug, Clone, Copy)]
 pub struct EndTrialRequest<'a> {
     /// The outcome.
-    pub verdict: Verdict,
+    pub verdict: TrialVerdict,
     /// The kinds of definition that it concerns.
     pub kinds: &'a [Kind],
     /// The trial, or `None` for all.
@@ -37,7 +39,7 @@ pub enum EndTrialOutcome {
     /// Trials end.
     End {
         /// The edits that end them.
-        edits: Vec<Edit>,
+        edits: Vec<DefinitionEdit>,
         /// The answer once the edits are stored, if the caller's own change is gone.
         failure: Option<ApiError>,
     },
@@ -65,7 +67,7 @@ impl OwnTrials {
     }
 
     /// Notes a request for a trial, which has added `written` to `store`.
-    pub fn handle_request(&mut self, store: &Definitions, written: &[Arc<Entry>], now_ms: u64) {
+    pub fn handle_request(&mut self, store: &Definitions, written: &[Arc<DefinitionEntry>], now_ms: u64) {
         // An earlier trial is no longer the caller's once it is over, or once this one tries all its definitions again.
         let keys: BTreeSet<&Key> = written.iter().map(|entry| entry.key()).collect();
         let others = store.entries().filter(|entry| entry.is_running(now_ms) && !keys.contains(entry.key()));
@@ -84,7 +86,7 @@ impl OwnTrials {
             Some(named) => id != named,
             None => match stage_among(store.registers(), id, now_ms) {
                 Some(TrialStage::Running) => true,
-                Some(TrialStage::TakenBack) => end_request.verdict == Verdict::Confirm,
+                Some(TrialStage::TakenBack) => end_request.verdict == TrialVerdict::Confirm,
                 Some(TrialStage::Kept) | None => false,
             },
         });
@@ -108,8 +110,8 @@ impl EndTrialRequest<'_> {
         }
 
         let awaited = match self.verdict {
-            Verdict::Confirm => self.id.map_or_else(|| own.awaited(now_ms), |id| vec![id]),
-            Verdict::Rollback => Vec::new(),
+            TrialVerdict::Confirm => self.id.map_or_else(|| own.awaited(now_ms), |id| vec![id]),
+            TrialVerdict::Rollback => Vec::new(),
         };
         let edits = self.edits(store, now_ms);
         let failure = awaited.iter().find_map(|id| self.failure(store, *id, &edits, now_ms));
@@ -138,18 +140,18 @@ impl EndTrialRequest<'_> {
             .min()
     }
 
-    fn edits(&self, store: &Definitions, now_ms: u64) -> Vec<Edit> {
+    fn edits(&self, store: &Definitions, now_ms: u64) -> Vec<DefinitionEdit> {
         let mut edits = Vec::new();
         for register in store.registers() {
-            let mut ended: Vec<(&Entry, Edit)> = Vec::new();
+            let mut ended: Vec<(&DefinitionEntry, DefinitionEdit)> = Vec::new();
             for entry in register.entries().iter().filter(|entry| self.concerns(entry, now_ms)) {
                 // A confirmation also keeps the trials beneath it, unless they come from the other side of a partition and have another
                 // base. Each one has to be rolled back by itself.
-                let keeps = |(upper, edit): &(&Entry, Edit)| {
+                let keeps = |(upper, edit): &(&DefinitionEntry, DefinitionEdit)| {
                     let text = edit.content().and_then(|content| content.text.as_deref());
                     !register.stays_lost(entry, upper, text, now_ms)
                 };
-                if self.verdict == Verdict::Rollback || !ended.iter().any(keeps) {
+                if self.verdict == TrialVerdict::Rollback || !ended.iter().any(keeps) {
                     ended.extend(end_trial(store, entry, self.verdict, now_ms).map(|edit| (&**entry, edit)));
                 }
             }
@@ -158,7 +160,7 @@ impl EndTrialRequest<'_> {
         edits
     }
 
-    fn concerns(&self, entry: &Entry, now_ms: u64) -> bool {
+    fn concerns(&self, entry: &DefinitionEntry, now_ms: u64) -> bool {
         entry.is_running(now_ms)
             && self.kinds.contains(&entry.key().kind)
             && self.id.is_none_or(|id| entry.trial_name() == Some(id))
@@ -172,11 +174,13 @@ impl EndTrialRequest<'_> {
 
         let is_running = self.deadline_ms(store, now_ms).is_some();
         match (stage(store, id, self.kinds, now_ms), self.verdict) {
-            (Some(TrialStage::TakenBack), Verdict::Confirm) => Err(too_late(store, id, now_ms)),
+            (Some(TrialStage::TakenBack), TrialVerdict::Confirm) => Err(too_late(store, id, now_ms)),
             _ if is_running => Ok(None),
-            (Some(TrialStage::TakenBack), Verdict::Rollback) => Ok(Some(format!("trial {id} was rolled back already"))),
-            (Some(TrialStage::Kept), Verdict::Confirm) => Ok(Some(already_kept(id))),
-            (Some(TrialStage::Kept), Verdict::Rollback) => {
+            (Some(TrialStage::TakenBack), TrialVerdict::Rollback) => {
+                Ok(Some(format!("trial {id} was rolled back already")))
+            }
+            (Some(TrialStage::Kept), TrialVerdict::Confirm) => Ok(Some(already_kept(id))),
+            (Some(TrialStage::Kept), TrialVerdict::Rollback) => {
                 Err(ApiError::new(Code::Conflict, "it is too late", already_kept(id), "apply the previous file"))
             }
             _ => {
@@ -192,7 +196,7 @@ impl EndTrialRequest<'_> {
     }
 
     /// Returns the error for a trial that a confirmation cannot apply.
-    fn failure(&self, store: &Definitions, id: TrialId, edits: &[Edit], now_ms: u64) -> Option<ApiError> {
+    fn failure(&self, store: &Definitions, id: TrialId, edits: &[DefinitionEdit], now_ms: u64) -> Option<ApiError> {
         if stage(store, id, self.kinds, now_ms) == Some(TrialStage::TakenBack) {
             return Some(too_late(store, id, now_ms));
         }
@@ -214,17 +218,21 @@ fn stage(store: &Definitions, id: TrialId, kinds: &[Kind], now_ms: u64) -> Optio
 }
 
 /// Returns how far a trial has come. It counts as rolled back if one of its parts is.
-fn stage_among<'a>(registers: impl Iterator<Item = &'a Register>, id: TrialId, now_ms: u64) -> Option<TrialStage> {
+fn stage_among<'a>(
+    registers: impl Iterator<Item = &'a VersionRegister>,
+    id: TrialId,
+    now_ms: u64,
+) -> Option<TrialStage> {
     let stages: BTreeSet<TrialStage> = registers.filter_map(|register| stage_in(register, id, now_ms)).collect();
     stages.get(&TrialStage::TakenBack).or(stages.first()).copied()
 }
 
-fn stage_in(register: &Register, id: TrialId, now_ms: u64) -> Option<TrialStage> {
+fn stage_in(register: &VersionRegister, id: TrialId, now_ms: u64) -> Option<TrialStage> {
     register.entries().iter().filter_map(|entry| entry.trial_stage(id, now_ms)).max()
 }
 
 /// Whether a lasting change outranks a version on trial, and has another text.
-fn is_overwritten(store: &Definitions, tried: &Entry) -> bool {
+fn is_overwritten(store: &Definitions, tried: &DefinitionEntry) -> bool {
     let Some(register) = store.register(tried.key()) else { return false };
     let ahead = register.entries().iter().take_while(|entry| entry.id() != tried.id());
     let mut lasting = ahead.filter(|entry| entry.lasting_rank() >= tried.version().rank);
@@ -232,11 +240,11 @@ fn is_overwritten(store: &Definitions, tried: &Entry) -> bool {
 }
 
 /// Whether a version on trial is confirmed by itself, behind another confirmation of its definition with another text.
-fn loses_to_other_edit(tried: &Entry, edits: &[Edit]) -> bool {
+fn loses_to_other_edit(tried: &DefinitionEntry, edits: &[DefinitionEdit]) -> bool {
     let mut of_key = edits.iter().filter(|edit| edit.key() == tried.key());
-    let winner = of_key.next().and_then(Edit::content);
+    let winner = of_key.next().and_then(DefinitionEdit::content);
     of_key.any(|edit| {
-        matches!(edit, Edit::EndTrial { version, .. } if *version == tried.id()) && edit.content() != winner
+        matches!(edit, DefinitionEdit::EndTrial { version, .. } if *version == tried.id()) && edit.content() != winner
     })
 }
 

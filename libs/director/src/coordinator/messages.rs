@@ -9,7 +9,7 @@ use overlay_control::ApiError;
 use overlay_control::api::{MeshServiceInfo, MeshTables, Problem, ProxyTables};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::attachment::LocalAttachments;
-use overlay_routing::definitions::Import;
+use overlay_routing::definitions::ImportedVersion;
 use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
@@ -121,7 +121,7 @@ pub struct SitePublication {
     /// The members that should get it first.
     pub(super) first_to: Vec<HostId>,
     /// The versions from older members that the store lacks.
-    pub(super) imports: Vec<Import>,
+    pub(super) imports: Vec<ImportedVersion>,
 }
 
 impl SitePublication {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRunState, ProxyState, ProxyTables, UpstreamFailure};
-use overlay_routing::definitions::{Definitions, Import};
-use overlay_routing::gossip::Mirror;
+use overlay_routing::definitions::{Definitions, ImportedVersion};
+use overlay_routing::gossip::MirrorScope;
 use overlay_wire::HostId;
 use overlay_wire::definition::Kind;
 use overlay_wire::gossip::sites::Parts;
@@ -45,7 +45,7 @@ pub(super) struct SitesFeature {
     last_write: WriteId,
     /// The definitions at their last change, and the part of them that older members need.
     definitions: Definitions,
-    mirror: Mirror,
+    mirror: MirrorScope,
     /// The plan in effect, without its tables and document.
     plan: Arc<SitesPlan>,
     /// The requirements that the director has been given.
@@ -70,7 +70,7 @@ struct SitesProgress {
     /// Whether the packet path and the proxy may act on the newest plan.
     is_plan_complete: bool,
     /// The versions from older members that gossip has not been given yet.
-    imports: Vec<Import>,
+    imports: Vec<ImportedVersion>,
     /// This host's document, as gossip has it.
     document: Option<Parts>,
     /// Definitions that the mesh has not been given yet.
@@ -92,7 +92,7 @@ impl SitesFeature {
             unread: BTreeSet::new(),
             last_write: WriteId::default(),
             definitions: Definitions::default(),
-            mirror: Mirror::Nothing,
+            mirror: MirrorScope::Nothing,
             plan: Arc::default(),
             requirements: Arc::new(saved.facts),
             tables: Arc::default(),
@@ -123,7 +123,7 @@ impl SitesFeature {
         }
     }
 
-    pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
+    pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: MirrorScope) {
         let concerns_urls = self.plan.urls.has_any && !definitions.has_same(&self.definitions, Kind::PUBLIC_ADDRESS);
         let forgets_guards = !definitions.has_same(&self.definitions, Kind::KEPT_GUARDS);
         if mirror != self.mirror || concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {

@@ -7,7 +7,7 @@ use overlay_config::Config;
 use overlay_control::api::{MESH_NAME, MeshRunState, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::attachment::LocalAttachment;
-use overlay_routing::definitions::Import;
+use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key, Kind};
 use overlay_wire::gossip::sites::Subject;
@@ -113,7 +113,7 @@ impl Driver {
         let proposal = Proposal::new(self.store.clone(), request, here.now_ms).unwrap();
         commit(&mut self.store, review(&proposal, &here), here.now_ms).unwrap();
 
-        self.coordinator.handle_definitions(&self.store, Mirror::Nothing);
+        self.coordinator.handle_definitions(&self.store, MirrorScope::Nothing);
         self.coordinator.handle_write()
     }
 
@@ -249,10 +249,12 @@ fn changed_definition_causes_a_plan_only_if_it_concerns_sites() {
     for (kind, plans) in [(Kind::NETWORK, 0), (Kind::SITE, 1)] {
         let content = Content { text: Some("{}".to_owned()), trial: None };
         let author = Author { host: OWN, name: "h1".to_owned() };
-        driver.store.import([Import { key: Key::new(kind, "a"), rank: 1, content, author }], driver.now.unix_ms);
+        driver
+            .store
+            .import([ImportedVersion { key: Key::new(kind, "a"), rank: 1, content, author }], driver.now.unix_ms);
         driver.seen.site_plans = 0;
 
-        driver.coordinator.handle_definitions(&driver.store, Mirror::Nothing);
+        driver.coordinator.handle_definitions(&driver.store, MirrorScope::Nothing);
         driver.run_for(Duration::ZERO);
         assert_eq!(driver.seen.site_plans, plans);
     }
@@ -365,7 +367,7 @@ fn unconfirmed_site_goes_at_the_end_of_its_trial() {
 
     // Gossip ends the trial, and passes the changed store on.
     driver.store.lapse_trials(driver.now.unix_ms + 1);
-    driver.coordinator.handle_definitions(&driver.store, Mirror::Nothing);
+    driver.coordinator.handle_definitions(&driver.store, MirrorScope::Nothing);
     driver.coordinator.handle_input(CoordinatorInput::Document(OWN));
     driver.run_for(SECOND);
     assert_eq!(driver.site_count(), 0);

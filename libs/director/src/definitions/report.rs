@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, Timestamp, first_names};
-use overlay_routing::definitions::{Definitions, Entry};
-use overlay_routing::gossip::{Delivery, Gossip};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
+use overlay_routing::gossip::{DeliveryOutcome, Gossip};
 use overlay_wire::HostId;
 use overlay_wire::definition::message::OfferAck;
 
@@ -19,8 +19,11 @@ const MAX_LISTED: usize = 5;
 const GRACE: Duration = Duration::from_secs(60);
 
 /// Returns the notes about the members that have not saved a change.
-pub fn delivery_notes(deliveries: &BTreeMap<HostId, Delivery>, name_of: impl Fn(HostId) -> String) -> Vec<String> {
-    let hosts_with = |expected: Delivery| {
+pub fn delivery_notes(
+    deliveries: &BTreeMap<HostId, DeliveryOutcome>,
+    name_of: impl Fn(HostId) -> String,
+) -> Vec<String> {
+    let hosts_with = |expected: DeliveryOutcome| {
         let hosts = deliveries.iter().filter(|(_, delivery)| **delivery == expected);
         let mut names: Vec<String> = hosts.map(|(host, _)| name_of(*host)).collect();
         names.sort_unstable();
@@ -28,16 +31,16 @@ pub fn delivery_notes(deliveries: &BTreeMap<HostId, Delivery>, name_of: impl Fn(
     };
 
     let mut notes = Vec::new();
-    if let Some(hosts) = hosts_with(Delivery::Unreachable) {
+    if let Some(hosts) = hosts_with(DeliveryOutcome::Unreachable) {
         notes.push(format!("could not reach {hosts}; the change will be delivered once contact is restored"));
     }
-    if let Some(hosts) = hosts_with(Delivery::Unconfirmed) {
+    if let Some(hosts) = hosts_with(DeliveryOutcome::Unconfirmed) {
         notes.push(format!("could not reach {hosts} in time; the change will be delivered as soon as possible"));
     }
-    if let Some(hosts) = hosts_with(Delivery::Confirmed(OfferAck::Unsaved)) {
+    if let Some(hosts) = hosts_with(DeliveryOutcome::Confirmed(OfferAck::Unsaved)) {
         notes.push(format!("{hosts} could not save the change, and would restart without it; check the disk there"));
     }
-    if let Some(hosts) = hosts_with(Delivery::Confirmed(OfferAck::Refused)) {
+    if let Some(hosts) = hosts_with(DeliveryOutcome::Confirmed(OfferAck::Refused)) {
         notes.push(format!("{hosts} did not accept all definitions; run `overlayctl status` there"));
     }
     notes
@@ -78,7 +81,7 @@ impl DefinitionMonitor {
     }
 
     /// Returns the versions that have been active only here for too long.
-    pub fn unconfirmed(&mut self, gossip: &Gossip, now: ClockReading) -> Vec<Arc<Entry>> {
+    pub fn unconfirmed(&mut self, gossip: &Gossip, now: ClockReading) -> Vec<Arc<DefinitionEntry>> {
         let entries = gossip.unconfirmed_definitions(now.unix_ms);
         if entries.is_empty() || gossip.is_receiving_definitions() {
             self.unconfirmed_since = None;

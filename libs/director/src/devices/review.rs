@@ -7,8 +7,8 @@ use overlay_control::api::{ChangeSource, DeviceDefinition};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older::{self, FIRST_WITH_STORE};
 use overlay_forwarder::wireguard::{PublicKeyBytes, is_low_order};
-use overlay_routing::networks::Networks;
-use overlay_routing::ownership::Owner;
+use overlay_routing::networks::ClusterNetworks;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind};
@@ -35,7 +35,7 @@ pub struct DeviceReviewContext<'a> {
     /// The owners of addresses.
     pub rib: &'a Rib,
     /// The networks in effect.
-    pub networks: &'a Networks,
+    pub networks: &'a ClusterNetworks,
     /// This host's addresses that something other than a device has.
     pub used_addresses: Vec<IpAddr>,
     /// The WireGuard keys of this host and of its other peers.
@@ -200,7 +200,7 @@ impl<'a> DeviceReviewer<'a> {
     fn check_addresses(&self, device: &Device) -> Result<(), SpecError> {
         let DeviceReviewContext { hosts, rib, used_addresses, .. } = self.context;
         let host = hosts.name_or_id(device.host);
-        let owner = if device.host == hosts.own { Owner::Local } else { Owner::Member(device.host) };
+        let owner = if device.host == hosts.own { PrefixOwner::Local } else { PrefixOwner::Member(device.host) };
         for address in &device.addresses {
             let why = if !may_assign(rib, owner, *address) {
                 format!("{address} is not among the addresses that {host} gives out")

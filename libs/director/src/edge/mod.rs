@@ -16,8 +16,8 @@ use overlay_control::ProblemCode;
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::egress::{EgressGateway, EgressTable};
 use overlay_plumbing::tables::edge::EdgeRules;
-use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
-use overlay_routing::ownership::Owner;
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, MirrorScope};
+use overlay_routing::ownership::PrefixOwner;
 use overlay_services::edge::{AnnouncerStatus, DefinitionKey, EdgeCandidate, EdgePlacement, plan};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, EdgeRole, Exit, Purpose};
@@ -90,7 +90,7 @@ pub(crate) struct EdgeManager {
     rivals: BTreeMap<IpAddr, u32>,
     definitions: ParsedDefinitions<EdgeDefinition>,
     /// The share of them that was last published for older hosts.
-    mirror: Option<Mirror>,
+    mirror: Option<MirrorScope>,
     own: EdgeRecords,
     members: BTreeMap<HostId, EdgeRecords>,
     /// The members whose records have changed since they were read.
@@ -426,7 +426,7 @@ impl EdgeManager {
         let own_name = view.listed_name(&context.host_info.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
-                if view.rib.owner(*container) == Some(Owner::Member(*host)) {
+                if view.rib.owner(*container) == Some(PrefixOwner::Member(*host)) {
                     selection.add_other(rules, &own_name, *container, uses);
                 }
             }

@@ -316,7 +316,7 @@ fn too_many() -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_routing::definitions::{Definitions, Import};
+    use overlay_routing::definitions::{Definitions, ImportedVersion};
     use overlay_wire::HostId;
     use overlay_wire::definition::{Author, Content};
     use overlay_wire::edge::Public;
@@ -338,7 +338,7 @@ mod tests {
         let mut current = Definitions::default();
         for (key, text) in [service("a", 80), service("b", 80), public("a", 1, &[]), public("b", 2, &[])] {
             let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
-            current.import([Import { key, rank: 1, content: Content { text, trial: None }, author }], 1);
+            current.import([ImportedVersion { key, rank: 1, content: Content { text, trial: None }, author }], 1);
         }
 
         let proposal =

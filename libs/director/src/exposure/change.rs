@@ -6,7 +6,7 @@ use std::sync::Arc;
 use overlay_control::api::{EntryPoint, EntryPointKind, ExposureChange, Openness};
 use overlay_control::first_names;
 use overlay_definitions::stored::StoredText;
-use overlay_routing::definitions::{Definitions, Edit, Verdict};
+use overlay_routing::definitions::{DefinitionEdit, Definitions, TrialVerdict};
 use overlay_routing::policy::{PolicyTracker, read_rules, stored};
 use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::device::Device;
@@ -23,7 +23,7 @@ use crate::sites::{GossipInputs, SiteInputs, SitePlanner, SitesPlan};
 #[derive(Debug, Clone)]
 pub enum ReviewedChange {
     /// Edits of the cluster's definitions.
-    Edits(Vec<Edit>),
+    Edits(Vec<DefinitionEdit>),
     /// A new policy for this host alone, in a cluster that has none.
     OwnPolicy(Arc<PolicySet>),
 }
@@ -67,9 +67,13 @@ impl ReviewedChange {
 
     fn keys(&self) -> impl Iterator<Item = &Key> {
         let edits = if let Self::Edits(edits) = self { &edits[..] } else { &[] };
-        let keeps_text =
-            |edit: &&Edit| matches!(edit, Edit::Dismiss { .. } | Edit::EndTrial { verdict: Verdict::Confirm, .. });
-        edits.iter().filter(move |edit| !keeps_text(edit)).map(Edit::key)
+        let keeps_text = |edit: &&DefinitionEdit| {
+            matches!(
+                edit,
+                DefinitionEdit::Dismiss { .. } | DefinitionEdit::EndTrial { verdict: TrialVerdict::Confirm, .. }
+            )
+        };
+        edits.iter().filter(move |edit| !keeps_text(edit)).map(DefinitionEdit::key)
     }
 }
 

@@ -15,7 +15,7 @@ use overlay_dataplane::{CompiledPolicy, EndClass, PacketTables, PublishedPortTab
 use overlay_plumbing::ports::published;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::fib::Fib;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::ClaimSource;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::pod_of;
@@ -37,7 +37,7 @@ use crate::sites::SitesPlan;
 pub(crate) struct FlowParty {
     pub(crate) address: IpAddr,
     /// The host that it is on or behind; `None` for the outside.
-    pub(crate) host: Option<Owner>,
+    pub(crate) host: Option<PrefixOwner>,
     pub(crate) role: FlowPartyKind,
 }
 
@@ -57,7 +57,7 @@ pub(crate) enum FlowPartyKind {
 
 impl FlowParty {
     /// Its class in the filter of a host.
-    pub(crate) fn end_at(self, host: Option<Owner>) -> EndClass {
+    pub(crate) fn end_at(self, host: Option<PrefixOwner>) -> EndClass {
         let is_there = self.host == host;
         match self.role {
             FlowPartyKind::Host if is_there => EndClass::Host,
@@ -114,7 +114,7 @@ pub(crate) struct ClusterVariant<'a> {
 pub(crate) struct ClusterModel<'a> {
     pub(crate) context: &'a ExposureContext,
     pub(crate) state: ClusterVariant<'a>,
-    pub(crate) hosts: BTreeMap<Owner, ClusterHost<'a>>,
+    pub(crate) hosts: BTreeMap<PrefixOwner, ClusterHost<'a>>,
     /// This host's tables, with a filter that has the ports and devices of all hosts.
     pub(crate) tables: PacketTables,
     pub(crate) ports: Vec<HostedPort>,
@@ -142,10 +142,10 @@ impl<'a> ClusterModel<'a> {
     pub(crate) fn new(context: &'a ExposureContext, reports: &'a ExposureReports, state: ClusterVariant<'a>) -> Self {
         let node = &context.host.config.node;
         let host = |name: &'a str, prefixes| ClusterHost { name, prefixes, report: reports.answered.get(name) };
-        let mut hosts = BTreeMap::from([(Owner::Local, host(&node.name, &node.prefixes[..]))]);
+        let mut hosts = BTreeMap::from([(PrefixOwner::Local, host(&node.name, &node.prefixes[..]))]);
         for member in &context.host.view.members {
             let prefixes = member.host_record.as_ref().map_or(&[][..], |record| &record.prefixes);
-            hosts.insert(Owner::Member(member.host), host(&member.name, prefixes));
+            hosts.insert(PrefixOwner::Member(member.host), host(&member.name, prefixes));
         }
 
         let tables = context.host.snapshot.tables.clone();
@@ -214,18 +214,18 @@ impl<'a> ClusterModel<'a> {
         if crate::rules::whole_container_services(self.state.policy).is_empty() {
             return Vec::new();
         }
-        let mut by_name: BTreeMap<(Option<Owner>, &str), Vec<IpAddr>> = BTreeMap::new();
+        let mut by_name: BTreeMap<(Option<PrefixOwner>, &str), Vec<IpAddr>> = BTreeMap::new();
         for (party, name) in &self.containers().all {
             by_name.entry((party.host, name)).or_default().push(party.address);
         }
         by_name.into_values().collect()
     }
 
-    pub(crate) fn owner_of(&self, host: overlay_wire::HostId) -> Owner {
-        if host == self.context.host.id { Owner::Local } else { Owner::Member(host) }
+    pub(crate) fn owner_of(&self, host: overlay_wire::HostId) -> PrefixOwner {
+        if host == self.context.host.id { PrefixOwner::Local } else { PrefixOwner::Member(host) }
     }
 
-    pub(crate) fn host_named(&self, name: &str) -> Option<(Owner, &ClusterHost<'a>)> {
+    pub(crate) fn host_named(&self, name: &str) -> Option<(PrefixOwner, &ClusterHost<'a>)> {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(owner, host)| (*owner, host))
     }
 
@@ -266,7 +266,7 @@ impl<'a> ClusterModel<'a> {
     }
 
     /// The announced networks, each with its host.
-    pub(crate) fn announced(&self) -> impl Iterator<Item = (Prefix, Owner)> {
+    pub(crate) fn announced(&self) -> impl Iterator<Item = (Prefix, PrefixOwner)> {
         let claims = self.context.host.view.rib.best();
         let announced = claims
             .filter(|claim| matches!(claim.source, ClaimSource::OwnAnnouncement | ClaimSource::RoutesRecord { .. }));

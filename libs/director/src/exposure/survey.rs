@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use overlay_dataplane::policy::RequestInspection;
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, DefaultReason, EndClass, FlowTuple, LabelUse};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::gossip::networks::NetworkMode;
 use overlay_wire::packet::protocol::{ICMP, ICMPV6};
 use overlay_wire::policy::{DefaultPolicy, RequestCheck};
@@ -36,7 +36,7 @@ impl SampleFlow {
     }
 
     /// The classes of its ends on a host.
-    fn ends_at(self, host: Option<Owner>) -> (EndClass, EndClass) {
+    fn ends_at(self, host: Option<PrefixOwner>) -> (EndClass, EndClass) {
         (self.from.end_at(host), self.to.end_at(host))
     }
 }
@@ -111,7 +111,8 @@ impl ClusterModel<'_> {
 
         let is_to_own_host =
             (from.role, to.role) == (FlowPartyKind::Container, FlowPartyKind::Host) && from.host == to.host;
-        let is_other_node = |owner| owner != Owner::Local && self.hosts[&owner].report.is_some_and(|it| it.is_node);
+        let is_other_node =
+            |owner| owner != PrefixOwner::Local && self.hosts[&owner].report.is_some_and(|it| it.is_node);
         let is_default =
             matches!(verdict.by, Some(DecidedBy::Default(_))) && self.state.policy.default != DefaultPolicy::Deny;
         if is_to_own_host && is_default && to.host.is_some_and(is_other_node) {
@@ -132,7 +133,7 @@ impl ClusterModel<'_> {
                 && plain.any(|it| it.prefix.contains(party.address))
         };
 
-        let is_own = [from.host, to.host].contains(&Some(Owner::Local));
+        let is_own = [from.host, to.host].contains(&Some(PrefixOwner::Local));
         let is_plain = |party| is_plain_peer(party) || is_own && is_plain_member(party);
         if is_plain(from) || is_plain(to) { LabelUse::Ignore } else { LabelUse::Count }
     }

@@ -10,9 +10,9 @@ use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
-use overlay_routing::ownership::Owner;
-use overlay_routing::peering::Gateway;
+use overlay_routing::gossip::{DownReason, MemberAuthority, MemberState, MemberView};
+use overlay_routing::ownership::PrefixOwner;
+use overlay_routing::peering::ServiceGateway;
 use overlay_services::Catalogue;
 use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::{HostId, Prefix};
@@ -133,7 +133,8 @@ impl KubernetesManager {
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
         let (rib, pool) = (context.gossip.rib(), &context.host_info.config.overlay.pool);
-        let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
+        let claims =
+            rib.best().filter(|claim| matches!(claim.owner, PrefixOwner::Member(host) if hosts.contains(&host)));
         let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
         context.scheduler.mark_if(std::mem::replace(&mut self.down, down) != self.down, DirectorStep::Frontends);
     }
@@ -147,11 +148,11 @@ impl KubernetesManager {
     ) {
         let (own, pool) = (context.gossip.host_id(), &context.host_info.config.overlay.pool);
         let of_member = |member: &MemberView| match &member.authority {
-            Authority::Certificate(signed) => Gateway::of(member.host, &signed.certificate, pool),
-            Authority::Static => None,
+            MemberAuthority::Certificate(signed) => ServiceGateway::of(member.host, &signed.certificate, pool),
+            MemberAuthority::Static => None,
         };
-        let this = context.gossip.certificate().and_then(|signed| Gateway::of(own, &signed.certificate, pool));
-        let all: Vec<Gateway> = members.iter().filter_map(of_member).chain(this.clone()).collect();
+        let this = context.gossip.certificate().and_then(|signed| ServiceGateway::of(own, &signed.certificate, pool));
+        let all: Vec<ServiceGateway> = members.iter().filter_map(of_member).chain(this.clone()).collect();
         let reachable: BTreeSet<HostId> =
             members.iter().filter(|it| it.state.is_reachable()).map(|it| it.host).collect();
         let current = self.current;
@@ -165,7 +166,7 @@ impl KubernetesManager {
         let answers = |host| is_awaited(host) || reachable.contains(&host) && !lost.contains(&host);
         let chosen = match HostKind::in_gossip(context.gossip) {
             HostKind::Node => None,
-            HostKind::Plain => Gateway::choose(&all, own, current, answers).cloned(),
+            HostKind::Plain => ServiceGateway::choose(&all, own, current, answers).cloned(),
         };
         self.current = chosen.as_ref().map(|gateway| gateway.host);
         // A gateway translates by its tables, so it takes only the ranges that it has them for.

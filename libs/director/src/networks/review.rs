@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use overlay_control::api::NetworkDefinition;
 use overlay_control::{ApiError, Code, first_names};
-use overlay_routing::definitions::Edit;
-use overlay_routing::networks::{NetworkClaim, Networks};
+use overlay_routing::definitions::DefinitionEdit;
+use overlay_routing::networks::{ClusterNetworks, NetworkClaim};
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::gossip::NetworkOptions;
@@ -18,7 +18,7 @@ use crate::definitions::{Proposal, ProposalReview};
 #[derive(Debug)]
 pub struct NetworkReviewContext<'a> {
     /// The networks in effect.
-    pub networks: &'a Networks,
+    pub networks: &'a ClusterNetworks,
     /// The networks that have endpoints on this host.
     pub used_here: BTreeSet<String>,
     /// The overlay's ranges.
@@ -144,7 +144,7 @@ impl NetworkReviewer<'_> {
         let mut edit = self.proposal.edit(key, Some(stored_text(&requested)));
         // A network that its hosts had made outlasts the trial, with its former options.
         if stored.is_none()
-            && let Some(Edit::Write { content: Content { trial: Some(trial), .. }, .. }) = &mut edit
+            && let Some(DefinitionEdit::Write { content: Content { trial: Some(trial), .. }, .. }) = &mut edit
             && trial.before.is_none()
         {
             trial.before = active.map(stored_text);

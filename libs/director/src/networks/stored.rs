@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_control::api::NetworkDefinition;
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::networks::DefinedNetwork;
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions, NetworksBody};
@@ -75,19 +75,19 @@ impl StoredNetwork {
 
     /// Returns the edit that defines a network.
     #[must_use]
-    pub fn define(current: &Definitions, name: &str, options: &NetworkOptions) -> Edit {
+    pub fn define(current: &Definitions, name: &str, options: &NetworkOptions) -> DefinitionEdit {
         write(current, name, Some(stored_text(options)))
     }
 
     /// Returns the edit that ends a definition, and leaves the network to the hosts that take part.
     #[must_use]
-    pub fn release(current: &Definitions, name: &str) -> Edit {
+    pub fn release(current: &Definitions, name: &str) -> DefinitionEdit {
         write(current, name, Some(RELEASED.to_owned()))
     }
 
     /// Returns the edit that removes a network.
     #[must_use]
-    pub fn remove(current: &Definitions, name: &str) -> Edit {
+    pub fn remove(current: &Definitions, name: &str) -> DefinitionEdit {
         write(current, name, None)
     }
 }
@@ -106,7 +106,7 @@ pub fn defined_networks(current: &Definitions, now_ms: u64) -> BTreeMap<String, 
 
 /// Returns a version's [`NetworkDefinition`] as JSON, if it defines a network.
 #[must_use]
-pub fn plain_text(entry: &Entry, now_ms: u64) -> Option<String> {
+pub fn plain_text(entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
     let NetworkOptions { mode, internal, pool, .. } = options_of(entry, now_ms)?;
     Some(serde_json::to_string(&NetworkDefinition { mode, internal, pool }).expect("options serialise"))
 }
@@ -116,14 +116,18 @@ pub(super) fn stored_text(options: &NetworkOptions) -> String {
 }
 
 /// Returns a version's options, if a host could announce a network with them and with its name.
-pub(super) fn options_of(entry: &Entry, now_ms: u64) -> Option<NetworkOptions> {
+pub(super) fn options_of(entry: &DefinitionEntry, now_ms: u64) -> Option<NetworkOptions> {
     let options: NetworkOptions = serde_json::from_str(entry.text_at(now_ms)?).ok()?;
     let announced = NetworkEntry { options: options.clone(), blocks: Vec::new() };
     NetworksBody::pack(&[(entry.key().name.clone(), announced)].into()).ok()?;
     Some(options)
 }
 
-fn write(current: &Definitions, name: &str, text: Option<String>) -> Edit {
+fn write(current: &Definitions, name: &str, text: Option<String>) -> DefinitionEdit {
     let key = Key::new(Kind::NETWORK, name);
-    Edit::Write { base: current.current(&key).map(|entry| entry.id()), key, content: Content { text, trial: None } }
+    DefinitionEdit::Write {
+        base: current.current(&key).map(|entry| entry.id()),
+        key,
+        content: Content { text, trial: None },
+    }
 }

@@ -1,8 +1,8 @@
 //! Changes of networks, and their effect on the hosts that take part.
 
 use overlay_control::api::ChangeSource;
-use overlay_routing::definitions::{Definitions, Edit, Import};
-use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
+use overlay_routing::networks::{ClusterNetworks, NetworkAnnouncement};
 use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key, Kind, Trial};
@@ -26,8 +26,8 @@ fn own() -> NetworkOptions {
 /// Reviews a change of a network that has containers on this host.
 fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> ProposalReview {
     let networks = [(key().name, NetworkEntry { options: own(), blocks: Vec::new() })].into();
-    let announcement = Announcement { host: None, name: "h1".to_owned(), decides: true, networks };
-    let networks = Networks::new(&[announcement], &Rib::default(), Vec::new());
+    let announcement = NetworkAnnouncement { host: None, name: "h1".to_owned(), decides: true, networks };
+    let networks = ClusterNetworks::new(&[announcement], &Rib::default(), Vec::new());
     let overlay = vec!["10.42.0.0/16".parse().unwrap()];
 
     let changes = [(key(), text.map(str::to_owned))].into();
@@ -35,12 +35,12 @@ fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> 
     review(&proposal, &NetworkReviewContext { networks: &networks, used_here: [key().name].into(), overlay })
 }
 
-fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = Edit>) {
+fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = DefinitionEdit>) {
     for edit in edits {
-        let Edit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
+        let DefinitionEdit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
         let rank = current.current(&key).map_or(NOW_MS, |entry| entry.version().rank + 1);
         let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
-        current.import([Import { key, rank, content, author }], NOW_MS);
+        current.import([ImportedVersion { key, rank, content, author }], NOW_MS);
     }
 }
 
@@ -76,7 +76,7 @@ fn pruned_or_lapsed_network_is_left_unless_it_was_made_again() {
     let mut tried = Definitions::default();
     let content =
         Content { text: Some(stored_text(&own())), trial: Some(Trial { until_ms: NOW_MS + 2000, before: None }) };
-    commit(&mut tried, [Edit::Write { key: key(), base: None, content }]);
+    commit(&mut tried, [DefinitionEdit::Write { key: key(), base: None, content }]);
 
     for current in [pruned, tried] {
         let stored = StoredNetwork::read(&current, "web", NOW_MS + 2000);

@@ -1,7 +1,7 @@
 //! Turns a change of the cluster's policy into an edit of the store.
 
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{Definitions, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::policy::{HISTORY, PolicyTracker, stored};
 use overlay_wire::membership::{PolicyDocument, PolicyMade, Rights};
@@ -26,7 +26,7 @@ pub enum PolicyChange {
 #[derive(Debug)]
 pub struct PolicyEdit {
     /// The edit.
-    pub edit: Edit,
+    pub edit: DefinitionEdit,
     /// The revision that it makes.
     pub revision: RevisionId,
 }
@@ -92,7 +92,11 @@ fn document_edit(document: &PolicyDocument, current: &Definitions) -> Result<Pol
     })?;
 
     let base = current.current(&stored::key());
-    let edit = Edit::Write { key: stored::key(), base: base.map(|entry| entry.id()), content: stored::content(&text) };
+    let edit = DefinitionEdit::Write {
+        key: stored::key(),
+        base: base.map(|entry| entry.id()),
+        content: stored::content(&text),
+    };
     Ok(PolicyEdit { edit, revision: (stored::next_revision(current), stored::policy_hash(&text)) })
 }
 

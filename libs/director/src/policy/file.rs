@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::definition::Kind;
 use overlay_wire::membership::PolicyDocument;
@@ -12,7 +12,7 @@ use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetErro
 
 use super::change::{PolicyChange, caught_up, policy_edit};
 use crate::ClockReading;
-use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
+use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
 const UNCHANGED: &str = "nothing was changed";
 /// The most wrong lines that one review names.
@@ -20,7 +20,7 @@ const MAX_ERRORS: usize = 100;
 
 /// Returns a version's rules as they were written. After a trial that has lapsed, these are the rules before it.
 #[must_use]
-pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<String> {
+pub fn plain_policy(entry: &DefinitionEntry, _: &PolicyTracker, now_ms: u64) -> Option<String> {
     let PolicyDocument { mut rules, trial, .. } = PolicyDocument::parse(&stored::read(entry).text).ok()?;
     if let Some(trial) = trial.filter(|_| entry.has_lapsed(now_ms)) {
         rules = trial.previous.map(|previous| previous.rules);
@@ -66,9 +66,9 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
 pub fn end_policy_trial(
     _: &PolicyTracker,
     current: &Definitions,
-    verdict: Verdict,
+    verdict: TrialVerdict,
     now: ClockReading,
-) -> Result<Option<Edit>, ApiError> {
+) -> Result<Option<DefinitionEdit>, ApiError> {
     Ok(end_trials(current, &[Kind::POLICY], verdict, now.unix_ms).into_iter().next())
 }
 

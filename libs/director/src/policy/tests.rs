@@ -3,14 +3,14 @@
 use std::time::Instant;
 
 use overlay_control::api::ChangeSource;
-use overlay_routing::definitions::{Definitions, Edit, Import};
+use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 
 use super::{end_policy_trial, plain_policy, review_policy};
 use crate::ClockReading;
-use crate::definitions::{Proposal, ProposalReview, Verdict};
+use crate::definitions::{Proposal, ProposalReview, TrialVerdict};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const RULES: &str = "# ours\nallow tcp/80 from any to service:api http GET /items\ndefault deny\n";
@@ -21,12 +21,12 @@ fn review(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> P
     review_policy(&proposal, &PolicyTracker::default(), Instant::now())
 }
 
-fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = Edit>) {
+fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = DefinitionEdit>) {
     for edit in edits {
-        let Edit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
+        let DefinitionEdit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
         let rank = current.current(&key).map_or(1, |entry| entry.version().rank + 1);
         let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
-        current.import([Import { key, rank, content, author }], NOW_MS);
+        current.import([ImportedVersion { key, rank, content, author }], NOW_MS);
     }
 }
 
@@ -61,7 +61,7 @@ fn removal_on_trial_ends_by_verdict_or_by_time() {
     assert_eq!(review(&on_trial, None, None).edits.len(), 1, "the same text confirms");
 
     let now = ClockReading { instant: Instant::now(), unix_ms: NOW_MS };
-    for (verdict, expected) in [(Verdict::Confirm, None), (Verdict::Rollback, Some(RULES))] {
+    for (verdict, expected) in [(TrialVerdict::Confirm, None), (TrialVerdict::Rollback, Some(RULES))] {
         let mut current = on_trial.clone();
         commit(&mut current, end_policy_trial(&PolicyTracker::default(), &on_trial, verdict, now).unwrap());
         assert_eq!(exported(&current, NOW_MS + 2000).as_deref(), expected);

@@ -20,8 +20,8 @@ use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{Gossip, MemberView};
-use overlay_routing::ownership::Owner;
-use overlay_routing::peering::{KeyOwners, Negotiation, PlainRules, Underlay};
+use overlay_routing::ownership::PrefixOwner;
+use overlay_routing::peering::{KeyOwners, PlainNegotiation, PlainRules, UnderlayInfo};
 use overlay_routing::rib::Rib;
 use overlay_wire::device::{DEVICE_MTU, Device};
 use overlay_wire::gossip::PlainStatus;
@@ -74,7 +74,7 @@ pub(super) fn build(
 ) -> BuiltRoutes {
     let (host_info, host, rib) = (context.host_info, context.host, context.gossip.rib());
     let (config, has_kernel_tunnels) = (&*host_info.config, host_info.has_kernel_tunnels);
-    let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
+    let underlay = UnderlayInfo { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = RouteBuilder {
         host_info,
@@ -152,7 +152,7 @@ struct RouteBuilder<'a> {
     infos: HashMap<PeerIndex, PeerInfo>,
     by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
     plain: BTreeMap<HostId, PlainStatus>,
-    owners: HashMap<Owner, PeerIndex>,
+    owners: HashMap<PrefixOwner, PeerIndex>,
     /// The addresses that members say their hosts have.
     hosts: Vec<(IpAddr, PeerIndex)>,
     spokes: Vec<(Prefix, Spoke)>,
@@ -187,7 +187,7 @@ impl RouteBuilder<'_> {
         }
         let relay_overhead = set_indirect_path(&peer, input, endpoint);
         let requested = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
-        let negotiation = Negotiation::with_member(view, requested, route.map(|route| route.source), input.source);
+        let negotiation = PlainNegotiation::with_member(view, requested, route.map(|route| route.source), input.source);
         let choice = self.plain_rules.choose(&negotiation);
         self.plain.insert(view.host, choice.status);
         if let Some(path) = choice.inbound {
@@ -201,7 +201,7 @@ impl RouteBuilder<'_> {
             ..GreOptions::default()
         };
         let theirs_mtu = view.host_record.as_ref().map(|record| record.mtu);
-        self.owners.insert(Owner::Member(view.host), peer.index);
+        self.owners.insert(PrefixOwner::Member(view.host), peer.index);
         let takes_unfinished_udp =
             view.host_record.as_ref().is_some_and(|record| record.features & FEATURE_UNFINISHED_UDP != 0);
         let awaits_plain = plain.is_none()
@@ -249,7 +249,7 @@ impl RouteBuilder<'_> {
             self.by_source.insert((*endpoint, encapsulation), peer.index);
         }
         let accepts_plain = plain.map(|_| encapsulation);
-        self.owners.insert(Owner::Foreign(index), peer.index);
+        self.owners.insert(PrefixOwner::Foreign(index), peer.index);
         let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
         self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
     }
@@ -355,7 +355,7 @@ impl RouteBuilder<'_> {
             _ => None,
         };
         let found = members.iter().filter_map(|MemberInput { view, .. }| {
-            let is_its_own = |at: &SocketAddr| claimant(at.ip()) == self.owners.get(&Owner::Member(view.host));
+            let is_its_own = |at: &SocketAddr| claimant(at.ip()) == self.owners.get(&PrefixOwner::Member(view.host));
             view.validated_source.or(view.endpoint.filter(is_its_own))
         });
         let configured = self.config.members.iter().filter_map(|member| member.endpoint);
@@ -378,10 +378,10 @@ impl RouteBuilder<'_> {
         let mut remote = Vec::new();
         for claim in rib.best() {
             let route = match claim.owner {
-                Owner::Local => OwnerLocation::Local,
+                PrefixOwner::Local => OwnerLocation::Local,
                 other => match self.owners.get(&other) {
                     Some(index) => {
-                        if matches!(other, Owner::Foreign(_)) && self.announces(&claim.prefix) {
+                        if matches!(other, PrefixOwner::Foreign(_)) && self.announces(&claim.prefix) {
                             self.spokes.push((claim.prefix, Spoke { peer: *index, kind: SpokeKind::Network }));
                         }
                         remote.push(claim.prefix);
@@ -393,7 +393,7 @@ impl RouteBuilder<'_> {
             routes.push((claim.prefix, route));
         }
         for (range, gateway) in gateways.routes(rib) {
-            if let Some(index) = self.owners.get(&Owner::Member(gateway.host)) {
+            if let Some(index) = self.owners.get(&PrefixOwner::Member(gateway.host)) {
                 remote.push(range);
                 routes.push((range, OwnerLocation::Peer(*index)));
             }

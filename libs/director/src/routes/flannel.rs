@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::Rib;
 use overlay_wire::{HostId, Prefix};
 
@@ -25,11 +25,11 @@ pub(super) fn unmoved<'a>(
 fn choose(
     listed: &[Prefix],
     pool: &[Prefix],
-    claims: impl Iterator<Item = (Prefix, Owner)>,
+    claims: impl Iterator<Item = (Prefix, PrefixOwner)>,
     silent: &BTreeSet<HostId>,
 ) -> Vec<Prefix> {
     let is_in_pool = |prefix: &Prefix| pool.iter().any(|range| range.covers(prefix));
-    let yields = |owner: &Owner| matches!(owner, Owner::Member(host) if silent.contains(host));
+    let yields = |owner: &PrefixOwner| matches!(owner, PrefixOwner::Member(host) if silent.contains(host));
     // A wider claim, such as a default route, says nothing about a node.
     let kept = claims.filter(|(prefix, owner)| is_in_pool(prefix) && !yields(owner));
     let kept: ProtectedNetworks = kept.map(|(prefix, _)| prefix).collect();
@@ -47,7 +47,12 @@ mod tests {
     #[test]
     fn listed_prefix_goes_to_flannel_unless_this_node_or_a_member_that_answers_has_it() {
         let [answering, silent] = [1, 2].map(|number| HostId([number; 16]));
-        let owners = [Owner::Local, Owner::Member(answering), Owner::Member(silent), Owner::Member(answering)];
+        let owners = [
+            PrefixOwner::Local,
+            PrefixOwner::Member(answering),
+            PrefixOwner::Member(silent),
+            PrefixOwner::Member(answering),
+        ];
         let claims = list("10.244.0.0/24 10.244.1.0/24 10.244.2.0/24 0.0.0.0/0");
         for (listed, is_left) in [
             ("10.244.0.0/24", false),

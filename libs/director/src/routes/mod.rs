@@ -16,9 +16,9 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::OuterDestination;
 use overlay_plumbing::{HostBoundary, LearnedRoutes};
 use overlay_routing::fib::Fib;
-use overlay_routing::gossip::{Authority, Gossip, GossipEvent, MemberView};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberAuthority, MemberView};
 use overlay_routing::identity::IdentityPublic;
-use overlay_routing::relay::Hop;
+use overlay_routing::relay::RelayHop;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::policy::{PolicySet, Selector};
@@ -165,11 +165,11 @@ fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Ve
         let encapsulation = match in_file.get(&view.host) {
             Some(member) => member.encapsulation,
             // Gossip may still hold a member that has left the file.
-            None if view.authority == Authority::Static => return None,
+            None if view.authority == MemberAuthority::Static => return None,
             None => config.certified.get(&view.name).copied(),
         };
         let source = view.validated_source.and_then(|to| context.gossip.source_towards(view.host, to));
-        let path = |(hop, header): (Hop, Option<RelayHeader>)| SendPath {
+        let path = |(hop, header): (RelayHop, Option<RelayHeader>)| SendPath {
             destination: OuterDestination { to: hop.to, source: hop.source, tos: 0 },
             header: header.map(|header| header.emit()),
         };

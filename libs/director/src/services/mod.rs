@@ -15,7 +15,7 @@ use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::probe::DataPathState;
-use overlay_routing::definitions::Entry;
+use overlay_routing::definitions::DefinitionEntry;
 use overlay_routing::gossip::{DownReason, GossipEvent, IndirectPath, MemberView, ungranted_name};
 use overlay_services::assembly::{CatalogueAssembler, CatalogueInput, HostServices, MemberServices, SavedAssembler};
 use overlay_services::catalogue::{HostDistance, ServiceAuthor, StoredService};
@@ -179,7 +179,7 @@ impl CatalogueManager {
     }
 
     fn stored_services(&self, context: &StepContext<'_>) -> BTreeMap<String, StoredService> {
-        let author = |entry: &Arc<Entry>| ServiceAuthor {
+        let author = |entry: &Arc<DefinitionEntry>| ServiceAuthor {
             node: entry.version().author.name.as_str().into(),
             at_ms: entry.plain_timestamp(context.unix_ms),
         };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_routes::backend_url::{BackendUrl, is_url};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::policy::Rule;
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +85,7 @@ impl BackendAccess {
         let is_own = *to.host == *here.config.node.name;
         // Any host can register any address as an external instance, also one in another host's network.
         let is_its_hosts = || match here.view.rib.owner(address) {
-            Some(Owner::Member(id)) if id != here.own => {
+            Some(PrefixOwner::Member(id)) if id != here.own => {
                 here.view.members.iter().any(|it| it.host == id && *it.name == *to.host)
             }
             _ => is_own,

@@ -11,7 +11,7 @@ use overlay_definitions::proposal::older_hosts;
 use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::{ProxyDefinition, ValidationError};
-use overlay_routing::definitions::{Definitions, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::definitions::SiteOutline;
 use super::proxies::lacks_lists;
 use super::{KINDS, SiteContext, exposure, weak_hashes};
-use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
+use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
 /// The most definitions. Older hosts have room for no more.
 const MAX_DEFINITIONS: usize = 16_384;
@@ -67,20 +67,20 @@ pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
 
 /// Returns the edits that end the running trials, with warnings about protection that this removes.
 #[must_use]
-pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &SiteContext<'_>) -> ProposalReview {
+pub fn review_verdict(current: &Definitions, verdict: TrialVerdict, here: &SiteContext<'_>) -> ProposalReview {
     let edits = end_trials(current, &KINDS, verdict, here.now_ms);
     ProposalReview { notes: verdict_notes(current, &edits, here), edits, faults: Vec::new() }
 }
 
 /// Returns the warnings about protection that the end of trials removes.
 #[must_use]
-pub fn verdict_notes(current: &Definitions, edits: &[Edit], here: &SiteContext<'_>) -> Vec<String> {
+pub fn verdict_notes(current: &Definitions, edits: &[DefinitionEdit], here: &SiteContext<'_>) -> Vec<String> {
     exposure::notes(current, edits, here)
 }
 
 /// Returns the public addresses of the proxies that these edits write.
 #[must_use]
-pub fn public_addresses(edits: &[Edit]) -> BTreeMap<Key, Public> {
+pub fn public_addresses(edits: &[DefinitionEdit]) -> BTreeMap<Key, Public> {
     let mut found = BTreeMap::new();
     for (key, content) in written(edits) {
         if key.kind == Kind::PROXY
@@ -298,7 +298,7 @@ impl<'a> SiteReviewer<'a> {
 
     /// Looks for hosts that two proxies name. Such a host runs the first by name, so a cluster and its file can have them.
     fn check_shared_hosts(&mut self) {
-        let proxies = self.review.edits.iter().map(Edit::key).filter(|key| key.kind == Kind::PROXY);
+        let proxies = self.review.edits.iter().map(DefinitionEdit::key).filter(|key| key.kind == Kind::PROXY);
         let changed: BTreeSet<String> = proxies.map(|key| key.name.clone()).collect();
         if changed.is_empty() {
             return;
@@ -335,7 +335,7 @@ impl<'a> SiteReviewer<'a> {
     }
 }
 
-fn written(edits: &[Edit]) -> BTreeMap<&Key, &Content> {
+fn written(edits: &[DefinitionEdit]) -> BTreeMap<&Key, &Content> {
     edits.iter().filter_map(|edit| Some((edit.key(), edit.content()?))).collect()
 }
 

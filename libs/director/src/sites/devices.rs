@@ -10,7 +10,7 @@ use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
 use overlay_dataplane::policy::{DecidedBy, DefaultReason, FilterDecision, LabelUse, RequestInspection, SITE_PORTS};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{EndClass, FlowTuple, PacketTables};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
 
@@ -87,7 +87,7 @@ pub(super) fn confirmed(proxies: &[PlannedProxy], here: &SiteContext<'_>) -> BTr
         } else if let Some(member) = host.id.and_then(|id| here.view.member(id)) {
             let mut addresses =
                 member.host_record.as_ref().map(|record| host_addresses(&record.prefixes)).unwrap_or_default();
-            addresses.retain(|address| here.view.rib.owner(*address) == Some(Owner::Member(member.host)));
+            addresses.retain(|address| here.view.rib.owner(*address) == Some(PrefixOwner::Member(member.host)));
             add(&addresses, proxy.definition.ports);
         }
     }

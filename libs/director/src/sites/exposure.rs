@@ -10,7 +10,7 @@ use overlay_routes::proxy::AcmeChallenge;
 use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
-use overlay_routing::definitions::{Definitions as Store, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
 use overlay_wire::definition::{Key, Kind};
 
 use super::definitions::SiteDefinitions;
@@ -113,7 +113,7 @@ fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, her
 }
 
 /// The warnings for the author of these edits.
-pub(super) fn notes(store: &Store, edits: &[Edit], here: &SiteContext<'_>) -> Vec<String> {
+pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<'_>) -> Vec<String> {
     let mut written = BTreeMap::new();
     let mut on_trial = BTreeSet::new();
     for edit in edits {

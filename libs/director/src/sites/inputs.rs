@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::api::ProxyState;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::{Gossip, Mirror};
+use overlay_routing::gossip::{Gossip, MirrorScope};
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
@@ -45,7 +45,7 @@ pub struct SiteInputs {
 pub struct GossipInputs {
     pub(crate) definitions: Definitions,
     pub(crate) is_receiving_definitions: bool,
-    pub(crate) mirror: Mirror,
+    pub(crate) mirror: MirrorScope,
     /// The members whose documents have definitions to import.
     pub(crate) older_authors: BTreeSet<HostId>,
     /// The members whose instances are in a document that is still arriving.
@@ -119,7 +119,7 @@ impl GossipInputs {
         Self {
             definitions: definitions.clone(),
             is_receiving_definitions: false,
-            mirror: Mirror::Nothing,
+            mirror: MirrorScope::Nothing,
             older_authors: BTreeSet::new(),
             sending_instances: BTreeSet::new(),
             documents: Vec::new(),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::first_names;
 use overlay_routes::names::is_below;
-use overlay_routing::definitions::{Definitions as Store, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::service::claim::ClaimOptions;
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ impl KeptGuards {
         };
         let key = Key::new(Kind::KEPT_GUARDS, pattern);
         let base = store.current(&key).map(|entry| entry.id());
-        let edit = Edit::Write { key, base, content: Content { text: None, trial: None } };
+        let edit = DefinitionEdit::Write { key, base, content: Content { text: None, trial: None } };
         ProposalReview { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
     }
 

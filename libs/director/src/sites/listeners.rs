@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::api::ProxyRunState;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::edge::is_announceable;
 
 use super::SiteContext;
@@ -53,7 +53,7 @@ fn listener(
     if host.id != Some(here.own) {
         let member = here.view.member(host.id?)?;
         overlay = host_addresses(&member.host_record.as_ref()?.prefixes);
-        overlay.retain(|address| here.view.rib.owner(*address) == Some(Owner::Member(member.host)));
+        overlay.retain(|address| here.view.rib.owner(*address) == Some(PrefixOwner::Member(member.host)));
 
         // Across a NAT, a private address belongs to another machine.
         let proven = member.validated_source.map(|at| at.ip());

@@ -62,7 +62,7 @@ pub use self::urls::loopback_refusal;
 pub use self::visitors::add_clients;
 pub(crate) use self::visitors::admits_client;
 use crate::ClusterView;
-pub use crate::definitions::Verdict;
+pub use crate::definitions::TrialVerdict;
 
 #[doc(hidden)]
 pub use crate::former_names::sites::*;

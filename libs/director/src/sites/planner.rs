@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::ApiError;
 use overlay_control::api::ProxyState;
-use overlay_routing::definitions::Import;
+use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::sites::{self, Parts};
@@ -82,14 +82,14 @@ pub struct PlannedSites {
     /// Whether the host knew enough. Otherwise neither the packet path nor the proxy may act on the plan.
     pub(crate) is_complete: bool,
     /// The versions from older members that the store lacks.
-    pub(crate) imports: Vec<Import>,
+    pub(crate) imports: Vec<ImportedVersion>,
     /// Whether the state file is outdated.
     pub(crate) must_save: bool,
 }
 
 impl SavedSites {
     /// Takes the file's definitions, which an older release may have changed. `own` is this host.
-    pub fn take_imports(&mut self, own: &Author) -> Vec<Import> {
+    pub fn take_imports(&mut self, own: &Author) -> Vec<ImportedVersion> {
         self.definitions.drain(..).filter_map(|entry| entry.into_import(own)).collect()
     }
 }

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use overlay_control::api::ProxyState;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::services::Timed;
@@ -117,7 +117,7 @@ impl ProxyPresences {
 
         // Rules are made for these addresses, so a host can name only its own. Its routes may not have arrived yet.
         presence.addresses.retain(|address| match here.view.rib.owner(*address) {
-            Some(owner) => owner == Owner::Member(member.host),
+            Some(owner) => owner == PrefixOwner::Member(member.host),
             None => remembered.is_some_and(|remembered| remembered.addresses.contains(address)),
         });
         presence

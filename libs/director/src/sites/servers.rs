@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 
 use super::SiteContext;
 use super::definitions::service_at;
@@ -36,9 +36,9 @@ pub fn trusted_servers(
         {
             true
         }
-        Some(Owner::Local) => scope.trusts(&here.config.node.name),
-        Some(Owner::Member(id)) => here.view.member(id).is_some_and(|member| scope.trusts(&member.name)),
-        Some(Owner::Foreign(_)) | None => true,
+        Some(PrefixOwner::Local) => scope.trusts(&here.config.node.name),
+        Some(PrefixOwner::Member(id)) => here.view.member(id).is_some_and(|member| scope.trusts(&member.name)),
+        Some(PrefixOwner::Foreign(_)) | None => true,
     };
     resolved.iter().filter(is_trusted).map(|address| SocketAddr::new(*address, port)).collect()
 }

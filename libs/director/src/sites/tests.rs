@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use overlay_control::ApiError;
 use overlay_control::api::{ChangeSet, SiteDefinition};
-use overlay_routing::definitions::{Definitions, Edit, Import};
-use overlay_routing::gossip::Mirror;
+use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
+use overlay_routing::gossip::MirrorScope;
 use overlay_services::catalogue::{CAUSE_CHECK, HostPresence, HostPublication};
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -59,9 +59,9 @@ pub(crate) fn commit(store: &mut Definitions, review: ProposalReview, now_ms: u6
     }
 
     for edit in review.edits {
-        let Edit::Write { key, content, .. } = edit else { continue };
+        let DefinitionEdit::Write { key, content, .. } = edit else { continue };
         let rank = store.current(&key).map_or(now_ms, |current| current.version().rank + 2);
-        store.import([Import { key, rank, content, author: author() }], now_ms);
+        store.import([ImportedVersion { key, rank, content, author: author() }], now_ms);
     }
     Ok(())
 }
@@ -154,7 +154,7 @@ impl Cluster {
     fn confirm(&mut self) -> usize {
         let review = review_verdict(
             &self.store,
-            Verdict::Confirm,
+            TrialVerdict::Confirm,
             &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms),
         );
         let count = review.edits.len();

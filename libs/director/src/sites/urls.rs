@@ -18,7 +18,7 @@ use overlay_routes::backend_url::{self, BackendUrl, SERVER_ID};
 use overlay_routes::site::{self, KeyTable};
 use overlay_routes::site_urls::urls_of;
 use overlay_routing::definitions::Definitions;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use serde_json::Value;
 
 use self::guard::{UrlGuard, UrlRefusal};
@@ -265,7 +265,7 @@ impl<'a> UrlPools<'a> {
         }
 
         match self.here.view.rib.owner(address)? {
-            Owner::Member(id) if self.guard().is_in_pool(address) => Some(&self.here.view.member(id)?.name),
+            PrefixOwner::Member(id) if self.guard().is_in_pool(address) => Some(&self.here.view.member(id)?.name),
             _ => None,
         }
     }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use overlay_control::first_names;
 use overlay_routes::password::HtpasswdUser;
-use overlay_routing::definitions::{Definitions, Edit};
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use serde_json::Value;
 
 /// One note for all users whom these edits give such a hash.
-pub(super) fn note(current: &Definitions, edits: &[Edit], now_ms: u64) -> Option<String> {
+pub(super) fn note(current: &Definitions, edits: &[DefinitionEdit], now_ms: u64) -> Option<String> {
     let mut names = BTreeSet::new();
     for edit in edits {
-        let Edit::Write { key, content, .. } = edit else { continue };
+        let DefinitionEdit::Write { key, content, .. } = edit else { continue };
         names.extend(&weak_users(content.text.as_deref()) - &weak_users(current.text(key, now_ms)));
     }
     if names.is_empty() {

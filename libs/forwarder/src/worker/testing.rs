@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use etherparse::PacketBuilder;
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, EngineLimits, OwnerLocation, PacketTables, PeerInfo};
-use overlay_routing::address_labels::Identities;
+use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::fib::Fib;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
@@ -18,14 +18,14 @@ pub(super) fn prefix(text: &str) -> Prefix {
     text.parse().expect("a prefix")
 }
 
-struct FixedIdentities(Identities);
+struct FixedIdentities(AddressLabels);
 
 impl HostResolver for FixedIdentities {
     fn prefixes(&self, _name: &str) -> Option<Vec<Prefix>> {
         None
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.0)
     }
 }
@@ -33,7 +33,7 @@ impl HostResolver for FixedIdentities {
 /// Two hosts; the labels of the other one's containers are not known here.
 pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
     let set: PolicySet = rules.parse().expect("a policy");
-    let identities = Identities::new(BTreeMap::new(), vec![prefix("10.42.2.0/24")]);
+    let identities = AddressLabels::new(BTreeMap::new(), vec![prefix("10.42.2.0/24")]);
     let peer = PeerInfo {
         name: "h2".to_owned(),
         inner_mtu: Mtu::ETHERNET,

@@ -7,15 +7,20 @@ use super::*;
 const END_MS: u64 = 1000;
 
 impl Host {
-    fn try_out(&mut self, text: &str, until_ms: u64, now_ms: u64) -> Arc<Entry> {
+    fn try_out(&mut self, text: &str, until_ms: u64, now_ms: u64) -> Arc<DefinitionEntry> {
         let current = self.replica.definitions().current(&site());
         let before = current.and_then(|entry| entry.text_at(u64::MAX)).map(str::to_owned);
         self.put(site(), Content { trial: Some(Trial { until_ms, before }), ..content(text) }, now_ms)
     }
 
-    fn end(&mut self, tried: &Entry, verdict: Verdict, now_ms: u64) -> Arc<Entry> {
-        let text = tried.text_at(if verdict == Verdict::Confirm { 0 } else { u64::MAX }).map(str::to_owned);
-        let edit = Edit::EndTrial { key: site(), version: tried.id(), verdict, content: Content { text, trial: None } };
+    fn end(&mut self, tried: &DefinitionEntry, verdict: TrialVerdict, now_ms: u64) -> Arc<DefinitionEntry> {
+        let text = tried.text_at(if verdict == TrialVerdict::Confirm { 0 } else { u64::MAX }).map(str::to_owned);
+        let edit = DefinitionEdit::EndTrial {
+            key: site(),
+            version: tried.id(),
+            verdict,
+            content: Content { text, trial: None },
+        };
         let mut entries = self.sign(edit, now_ms).unwrap();
         self.replica.merge(entries.clone());
         entries.remove(0)
@@ -31,7 +36,7 @@ impl Host {
 }
 
 /// Two hosts that have the same definition, and the removal that the second has made of it since.
-fn partition() -> (Host, Arc<Entry>) {
+fn partition() -> (Host, Arc<DefinitionEntry>) {
     let [mut first, mut second] = [0, 1].map(Host::new);
     second.replica.merge([first.write("phone", 1)]);
     (first, second.put(site(), Content { text: None, trial: None }, 2))
@@ -53,7 +58,7 @@ fn lapsed_trials_do_not_bring_back_what_was_removed_meanwhile() {
 fn rollback_does_not_either() {
     let (mut host, removal) = partition();
     let tried = host.try_out("changed", END_MS, 3);
-    host.end(&tried, Verdict::Rollback, 4);
+    host.end(&tried, TrialVerdict::Rollback, 4);
     assert_eq!(host.text(), Some("phone"));
 
     host.replica.merge([removal]);
@@ -100,7 +105,7 @@ fn earlier_trial_returns_when_a_later_one_ends() {
         assert_eq!(host.state(), (Some("second"), vec![]));
 
         if is_rolled_back {
-            host.end(&second, Verdict::Rollback, 4);
+            host.end(&second, TrialVerdict::Rollback, 4);
         } else {
             host.lapse(500);
         }
@@ -117,7 +122,7 @@ fn trial_is_confirmed_beneath_another_that_runs_on() {
     host.write("base", 1);
     let first = host.try_out("first", 500, 2);
     host.try_out("second", END_MS, 3);
-    host.end(&first, Verdict::Confirm, 4);
+    host.end(&first, TrialVerdict::Confirm, 4);
     assert_eq!(host.state(), (Some("second"), vec![]));
 
     host.lapse(END_MS);
@@ -146,7 +151,7 @@ fn base_of_a_trial_that_covered_a_confirmation_stays_named_after_a_later_change(
     other.write("theirs", 2);
     host.replica.merge([other.try_out("covering", 500, 4)]);
 
-    host.end(&own, Verdict::Confirm, 5);
+    host.end(&own, TrialVerdict::Confirm, 5);
     host.lapse(500);
     host.write("later", 6);
     assert_eq!(host.state(), (Some("later"), vec!["theirs"]));
@@ -177,7 +182,12 @@ fn so_does_a_trial_of_the_policy_and_its_rollback() {
         assert_eq!(tried.trial_id(), Some(END_MS));
         if is_rolled_back {
             let content = lasting("4");
-            let edit = Edit::EndTrial { key: key.clone(), version: tried.id(), verdict: Verdict::Rollback, content };
+            let edit = DefinitionEdit::EndTrial {
+                key: key.clone(),
+                version: tried.id(),
+                verdict: TrialVerdict::Rollback,
+                content,
+            };
             let rollback = host.sign(edit, 3).unwrap();
             host.replica.merge(rollback);
         }
@@ -197,6 +207,6 @@ fn accepted_loss_of_a_trial_still_names_its_base() {
     host.lapse(END_MS);
     host.replica.merge([Host::new(1).write("rival", 3)]);
 
-    let dismissal = host.sign(Edit::Dismiss { key: site(), version: tried.id() }, 4).unwrap();
+    let dismissal = host.sign(DefinitionEdit::Dismiss { key: site(), version: tried.id() }, 4).unwrap();
     assert_eq!(dismissal[0].lasting_branch(), base.lasting_branch());
 }

@@ -8,12 +8,12 @@ use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 
-use crate::definitions::Editor;
+use crate::definitions::DefinitionEditor;
 use crate::gossip::config::GossipError;
 use crate::gossip::documents::document_key;
-use crate::gossip::membership::{Introduction, Membership};
-use crate::gossip::renewal::Renewal;
-use crate::gossip::trust::{ExpiredMembers, Reissued};
+use crate::gossip::membership::{MemberIntroduction, MembershipConfig};
+use crate::gossip::renewal::CertificateRenewal;
+use crate::gossip::trust::{ExpiredMembers, ReissueSubject};
 use crate::gossip::view::{CertificateStatus, GossipEvent};
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
@@ -28,7 +28,7 @@ impl Gossip {
     /// # Errors
     /// When the certificate belongs to another host or comes from an untrusted authority, or the HOST record is too
     /// large to fit alongside it. Nothing changes in that case.
-    pub fn set_membership(&mut self, membership: Membership, now: Instant) -> Result<(), GossipError> {
+    pub fn set_membership(&mut self, membership: MembershipConfig, now: Instant) -> Result<(), GossipError> {
         let body = self.publisher.host_body(self.publisher.own(), &self.reflexive, membership.certificate.as_ref())?;
         self.trust.start(membership.trusted, membership.certificate, &membership.remembered)?;
         self.trust.set_unix_time(membership.unix_now, now);
@@ -57,12 +57,12 @@ impl Gossip {
 
     /// Adds a member that is known by other means, or new addresses for one that does not answer. A certificate that no
     /// trusted authority has signed is ignored.
-    pub fn introduce(&mut self, introduction: Introduction, now: Instant) {
+    pub fn introduce(&mut self, introduction: MemberIntroduction, now: Instant) {
         self.introduce_all(vec![introduction], now);
     }
 
     /// The same for many members at once.
-    pub fn introduce_all(&mut self, introductions: Vec<Introduction>, now: Instant) {
+    pub fn introduce_all(&mut self, introductions: Vec<MemberIntroduction>, now: Instant) {
         for introduction in introductions {
             let Ok(identity) = self.trust.verify(&introduction.certificate) else { continue };
             match self.transport.peers.get_mut(&identity.host_id()) {
@@ -84,7 +84,7 @@ impl Gossip {
     pub fn set_unix_time(&mut self, unix_now: u64, now: Instant) {
         // After a jump this may be a snapshot of the machine's memory, which must not continue the branches of its original.
         if self.trust.unix_now(now).is_some_and(|expected| expected.abs_diff(unix_now) > 2) {
-            self.replication.editor = Editor::default();
+            self.replication.editor = DefinitionEditor::default();
         }
 
         self.trust.set_unix_time(unix_now, now);
@@ -155,7 +155,7 @@ impl Gossip {
 
     /// Asks an issuer for a new certificate now, without waiting until renewal is due.
     pub fn renew_certificate(&mut self, now: Instant) {
-        self.renewal = Renewal::forced();
+        self.renewal = CertificateRenewal::forced();
         self.renewal_tick(now);
     }
 
@@ -289,10 +289,10 @@ impl Gossip {
     /// Extracts the certificate from a stored REISSUED record, if an issuer published it.
     pub(super) fn note_reissued(&mut self, key: RecordKey, now: Instant) {
         match self.trust.take_reissued(&self.transport.peers, &self.store, key, now) {
-            Some(Reissued::Member(owner)) => {
+            Some(ReissueSubject::Member(owner)) => {
                 self.note_membership_record(RecordKey { owner, kind: RecordKind::CERTIFICATE, shard: 0 }, now)
             }
-            Some(Reissued::Own(certificate)) => self.adopt_certificate(*certificate, now),
+            Some(ReissueSubject::Own(certificate)) => self.adopt_certificate(*certificate, now),
             None => {}
         }
     }
@@ -314,7 +314,7 @@ impl Gossip {
 
     /// Makes a certificate this host's own, which ends any renewal.
     fn adopt_certificate(&mut self, certificate: SignedCertificate, now: Instant) {
-        self.renewal = Renewal::default();
+        self.renewal = CertificateRenewal::default();
         if self.set_certificate(certificate.clone(), now).is_ok() {
             self.transport.outbox.emit(GossipEvent::CertificateRenewed { certificate: Box::new(certificate) });
         }

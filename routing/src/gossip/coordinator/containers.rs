@@ -11,12 +11,12 @@ use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, RecordKind, ServicesBo
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
-use crate::gossip::remainders::{MoreTags, Remainders, shorten_instance};
-use crate::gossip::replication::Mirror;
+use crate::gossip::remainders::{MoreTags, RemainderParts, shorten_instance};
+use crate::gossip::replication::MirrorScope;
 use crate::gossip::services::ReceivedServices;
-use crate::gossip::sources::Sources;
+use crate::gossip::sources::TableSources;
 use crate::gossip::{Gossip, services};
-use crate::networks::{DefinedNetwork, Networks};
+use crate::networks::{ClusterNetworks, DefinedNetwork};
 
 impl Gossip {
     /// Announces the networks this host takes part in, and its blocks of them.
@@ -38,8 +38,9 @@ impl Gossip {
     pub fn set_defined_networks(&mut self, defined: BTreeMap<String, DefinedNetwork>, now: Instant) {
         let mirror = self.mirror();
         let own = self.local.host;
-        let is_mirrored =
-            |network: &DefinedNetwork| mirror == Mirror::All || mirror == Mirror::Own && network.author == own;
+        let is_mirrored = |network: &DefinedNetwork| {
+            mirror == MirrorScope::All || mirror == MirrorScope::Own && network.author == own
+        };
         if !self.tables.networks.set_defined(defined, is_mirrored) {
             return;
         }
@@ -52,13 +53,13 @@ impl Gossip {
 
     /// The networks of the cluster.
     #[must_use]
-    pub fn networks(&self) -> Arc<Networks> {
+    pub fn networks(&self) -> Arc<ClusterNetworks> {
         Arc::clone(self.tables.networks.get())
     }
 
     /// Publishes this host's instances. Returns how many did not fit.
     pub fn publish_services(&mut self, instances: &BTreeMap<String, Instance>, now: Instant) -> usize {
-        let mut remainders = Remainders::new();
+        let mut remainders = RemainderParts::new();
         let short = instances.iter().map(|(id, it)| (id.clone(), shorten_instance(it, &mut remainders))).collect();
         self.publish_table::<MoreTags>(&remainders, &[], now);
         let placed = ServicesBody::place(self.own_shards(RecordKind::SERVICES, ServicesBody::decode), &short);
@@ -95,7 +96,8 @@ impl Gossip {
 
     /// The instances and definitions that each member has published.
     pub fn services(&mut self) -> BTreeMap<HostId, Arc<ReceivedServices>> {
-        let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
+        let sources =
+            TableSources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         self.service_cache.read(sources, self.tables.rib())
     }
 

@@ -12,9 +12,11 @@ use overlay_wire::HostId;
 use overlay_wire::definition::message::DefinitionMessage;
 use overlay_wire::definition::{Author, Key};
 
-use crate::definitions::{Definitions, Edit, EditError, Entry, Scope, Signer, Signers};
+use crate::definitions::{
+    DefinitionEdit, DefinitionEntry, DefinitionSigner, DefinitionSigners, Definitions, EditError, SignerScope,
+};
 use crate::gossip::Gossip;
-use crate::gossip::replication::{Budget, COMPACTION_INTERVAL, Delivery};
+use crate::gossip::replication::{COMPACTION_INTERVAL, DatagramBudget, DeliveryOutcome};
 use crate::gossip::view::GossipEvent;
 
 /// The longest that a change waits for members that supply nothing.
@@ -88,7 +90,11 @@ impl Gossip {
     ///
     /// # Errors
     /// When this host lacks the permission, an edit is stale, or there is no room.
-    pub fn sign_edits(&mut self, edits: Vec<Edit>, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
+    pub fn sign_edits(
+        &mut self,
+        edits: Vec<DefinitionEdit>,
+        now_ms: u64,
+    ) -> Result<Vec<Arc<DefinitionEntry>>, EditError> {
         self.refresh_signers();
         let author = Author { host: self.local.host, name: self.publisher.own().name.clone() };
         let replica = &self.replication.replica;
@@ -99,7 +105,7 @@ impl Gossip {
     }
 
     /// Puts the result of [`Self::sign_edits`] in effect, and offers it to all members.
-    pub fn commit_definitions(&mut self, entries: Vec<Arc<Entry>>, now: Instant) {
+    pub fn commit_definitions(&mut self, entries: Vec<Arc<DefinitionEntry>>, now: Instant) {
         for entry in &entries {
             self.replication.trials.handle_written(entry, now);
         }
@@ -110,7 +116,7 @@ impl Gossip {
 
     /// Returns the outcome of the last commit on each member, once all have responded or a few seconds have passed.
     #[must_use]
-    pub fn deliveries(&self) -> Option<BTreeMap<HostId, Delivery>> {
+    pub fn deliveries(&self) -> Option<BTreeMap<HostId, DeliveryOutcome>> {
         let deliveries = &self.replication.deliveries;
         deliveries
             .is_over()
@@ -131,7 +137,7 @@ impl Gossip {
 
     /// Returns the versions, in effect or lost, that this host cannot pass on, although a host that could endorse them is there.
     #[must_use]
-    pub fn unconfirmed_definitions(&self, now_ms: u64) -> Vec<Arc<Entry>> {
+    pub fn unconfirmed_definitions(&self, now_ms: u64) -> Vec<Arc<DefinitionEntry>> {
         let replica = &self.replication.replica;
         let has_author = replica.signers().contains(self.local.host)
             || self.replication.other_authors(&self.transport).next().is_some();
@@ -151,7 +157,7 @@ impl Gossip {
         host: HostId,
         message: DefinitionMessage,
         now: Instant,
-    ) -> Budget {
+    ) -> DatagramBudget {
         // The tick does this too, but not for an empty store, and a right that has just been given must not wait for it.
         let replica = &self.replication.replica;
         let is_first_offer =
@@ -194,12 +200,12 @@ impl Gossip {
     pub(super) fn refresh_signers(&mut self) {
         let members = self.transport.peers.values().map(|peer| (peer.host, peer.member.identity));
 
-        let mut signers = Signers::default();
+        let mut signers = DefinitionSigners::default();
         for (host, identity) in members.chain([(self.local.host, self.local.identity.public())]) {
             if self.has_policy_right(host) {
-                signers.0.insert(host, Signer { identity, scope: Scope::Certified });
+                signers.0.insert(host, DefinitionSigner { identity, scope: SignerScope::Certified });
             } else if self.may_define_services(host) {
-                signers.0.insert(host, Signer { identity, scope: Scope::Configured });
+                signers.0.insert(host, DefinitionSigner { identity, scope: SignerScope::Configured });
             }
         }
         self.replication.replica.set_signers(signers);

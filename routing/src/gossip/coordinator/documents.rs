@@ -15,7 +15,7 @@ use crate::gossip::{Gossip, labels};
 
 /// Data that has not reached the members from this host, or this host from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Shortfalls {
+pub struct GossipShortfalls {
     /// The number of this host's entries that no member gets, by kind.
     pub left_out: BTreeMap<RecordKind, usize>,
     /// The kinds of which this host has published a document.
@@ -29,7 +29,7 @@ pub struct Shortfalls {
 impl Gossip {
     /// Everything that does not fit, or has not arrived.
     #[must_use]
-    pub fn shortfalls(&self) -> Shortfalls {
+    pub fn shortfalls(&self) -> GossipShortfalls {
         let own = self.store.of_kind(self.local.host, RecordKind::DOCUMENT).filter(|record| !record.is_withdrawal());
         let mut in_documents: Vec<RecordKind> = own.map(|record| RecordKind(record.key.shard)).collect();
         let is_author = self.policy.get().is_some_and(|policy| policy.author == self.local.host);
@@ -44,7 +44,7 @@ impl Gossip {
         for key in self.publisher.displaced(&self.store).filter(|key| Shards::of(key.kind).is_none()) {
             *left_out.entry(key.kind).or_default() += 1;
         }
-        Shortfalls { left_out, in_documents, too_old, missing: self.documents.missing().collect() }
+        GossipShortfalls { left_out, in_documents, too_old, missing: self.documents.missing().collect() }
     }
 
     /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.

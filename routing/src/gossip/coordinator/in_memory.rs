@@ -10,7 +10,7 @@ use crate::crypto::diffie_hellman;
 use crate::gossip::Gossip;
 use crate::gossip::config::StaticMember;
 use crate::gossip::peer::Peer;
-use crate::gossip::view::{Authority, MemberState};
+use crate::gossip::view::{MemberAuthority, MemberState};
 use crate::membership::ca_id;
 
 impl Gossip {
@@ -49,7 +49,7 @@ impl Gossip {
         }
         let (name, identity, allow) = (contents.name.clone(), other.local.identity.public(), contents.grants.clone());
         let member = StaticMember { name, identity, endpoints: Vec::new(), allow };
-        let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate.clone())), now, now);
+        let mut peer = Peer::new(member, MemberAuthority::Certificate(Box::new(certificate.clone())), now, now);
         peer.add_hints(other.publisher.own().endpoints.clone());
         self.transport.peers.insert(other.local.host, peer);
     }

@@ -9,11 +9,11 @@ use overlay_wire::gossip::message::DIGEST_BUCKETS;
 use overlay_wire::gossip::{Message, PlainStatus, RecordKind};
 use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
-use crate::crypto::Sealed;
+use crate::crypto::SealedPayload;
 use crate::gossip::contact::FirstContact;
-use crate::gossip::indirect_state::{Aim, IndirectPath, Path};
+use crate::gossip::indirect_state::{DatagramPath, IndirectPath, ProbeGoal};
 use crate::gossip::join_origin::{JoinOrigin, JoinPath};
-use crate::gossip::replication::Budget;
+use crate::gossip::replication::DatagramBudget;
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
 use crate::gossip::{Gossip, detect, indirect_path, paths, punch, sources, spread, verdicts};
@@ -39,11 +39,11 @@ impl Gossip {
                 _ => self.transport.outbox.counters.malformed += 1,
             },
             Ok(Envelope::Sealed { header, tag, nonce, ciphertext }) => {
-                self.handle_sealed(Path::of(from), tag, &Sealed { header, nonce, ciphertext }, now);
+                self.handle_sealed(DatagramPath::of(from), tag, &SealedPayload { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) => {
                 if !self.contacts.presence.pass_back(&mut self.transport, from, ephemeral, bytes) {
-                    self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
+                    self.handle_introduce(from, &ephemeral, &SealedPayload { header, nonce, ciphertext }, now);
                 }
             }
             Ok(Envelope::Join { token, .. }) => {
@@ -52,18 +52,18 @@ impl Gossip {
             // A joiner has its own state machine, so a member is never waiting for this answer.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
             Ok(Envelope::IntroduceAck { header, tag, box_key, nonce, ciphertext }) => {
-                self.handle_introduce_ack(from, tag, &box_key, &Sealed { header, nonce, ciphertext }, now);
+                self.handle_introduce_ack(from, tag, &box_key, &SealedPayload { header, nonce, ciphertext }, now);
             }
         }
         self.rebuild_tables_if_due(now);
         self.transport.peers.reindex_timers();
     }
 
-    pub(super) fn handle_sealed(&mut self, from: Path, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
+    pub(super) fn handle_sealed(&mut self, from: DatagramPath, tag: [u8; 8], sealed: &SealedPayload<'_>, now: Instant) {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
         self.follow_older_member(host, now);
         let message = Message::decode(&opened.message);
-        if let Path::Direct(from) = from {
+        if let DatagramPath::Direct(from) = from {
             self.transport.heard_from(host, from, now);
             // Path probes and their answers test a path other than the one in use.
             let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
@@ -80,7 +80,14 @@ impl Gossip {
         }
     }
 
-    fn handle_message(&mut self, host: HostId, from: Path, message: Message, datagram_bytes: usize, now: Instant) {
+    fn handle_message(
+        &mut self,
+        host: HostId,
+        from: DatagramPath,
+        message: Message,
+        datagram_bytes: usize,
+        now: Instant,
+    ) {
         let is_answer = matches!(message, Message::Ack { .. } | Message::PathAck { .. });
         let transport = &mut self.transport;
         match message {
@@ -134,7 +141,7 @@ impl Gossip {
             Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
             Message::Pieces(message) => self.handle_chunk_message(host, message, now),
             Message::Definitions(message) => {
-                if self.handle_definition_message(host, message, now) == Budget::Transfer
+                if self.handle_definition_message(host, message, now) == DatagramBudget::Transfer
                     && let Some(peer) = self.transport.peers.get_mut(&host)
                 {
                     peer.bucket.refund(datagram_bytes as u64);
@@ -150,9 +157,11 @@ impl Gossip {
         }
     }
 
-    fn handle_path_probe(&mut self, host: HostId, from: Path, nonce: u64, now: Instant) {
+    fn handle_path_probe(&mut self, host: HostId, from: DatagramPath, nonce: u64, now: Instant) {
         paths::handle_path_probe(&mut self.transport, host, from, nonce);
-        let (Path::IndirectPath(indirect), Some(peer)) = (from, self.transport.peers.get_mut(&host)) else { return };
+        let (DatagramPath::IndirectPath(indirect), Some(peer)) = (from, self.transport.peers.get_mut(&host)) else {
+            return;
+        };
         match indirect {
             IndirectPath::Relay(relay) => peer.indirect.helper = Some(relay),
             IndirectPath::Stream(stream) => peer.indirect.stream = Some(stream),
@@ -165,25 +174,25 @@ impl Gossip {
         }
     }
 
-    fn handle_path_ack(&mut self, host: HostId, from: Path, answer: (u64, Option<SocketAddr>), now: Instant) {
+    fn handle_path_ack(&mut self, host: HostId, from: DatagramPath, answer: (u64, Option<SocketAddr>), now: Instant) {
         let (transport, (nonce, observed)) = (&mut self.transport, answer);
         let probe = transport.peers.get_mut(&host).and_then(|peer| peer.indirect.take_probe(nonce, from, now));
         match (from, probe) {
-            (Path::IndirectPath(found), Some(probe))
+            (DatagramPath::IndirectPath(found), Some(probe))
                 if indirect_path::handle_answer(transport, host, found, probe, now) =>
             {
                 self.member_answers(host, now);
                 spread::answer_wants(&mut self.transport, &self.store, host, now);
             }
-            (Path::IndirectPath(_), _) => {}
-            (Path::Direct(from), Some(probe)) => {
+            (DatagramPath::IndirectPath(_), _) => {}
+            (DatagramPath::Direct(from), Some(probe)) => {
                 let round_trip = now.saturating_duration_since(probe.sent);
                 if punch::handle_direct_answer(transport, host, from, round_trip, now) {
                     self.member_answers(host, now);
                 }
                 self.note_observed(host, observed, now);
             }
-            (Path::Direct(from), None) => {
+            (DatagramPath::Direct(from), None) => {
                 if paths::handle_path_ack(transport, host, from, nonce, observed, now) {
                     self.note_observed(host, observed, now);
                 }
@@ -192,7 +201,7 @@ impl Gossip {
     }
 
     /// Verifies an INTRODUCE and answers it. An invalid one is silently dropped.
-    fn handle_introduce(&mut self, from: SocketAddr, ephemeral: &[u8; 32], sealed: &Sealed<'_>, now: Instant) {
+    fn handle_introduce(&mut self, from: SocketAddr, ephemeral: &[u8; 32], sealed: &SealedPayload<'_>, now: Instant) {
         if !self.contacts.allow_introduce(&self.transport, from, sealed.header, now) {
             self.transport.outbox.counters.rate_limited += 1;
             return;
@@ -227,8 +236,8 @@ impl Gossip {
         }
         self.accept_record(content.record, now);
         self.contacts.answer_introduce(&mut self.transport, &self.store, &introducer);
-        if let stream @ Path::IndirectPath(_) = Path::of(from) {
-            indirect_path::try_path(&mut self.transport, introducer.host, stream, Aim::Replace, now);
+        if let stream @ DatagramPath::IndirectPath(_) = DatagramPath::of(from) {
+            indirect_path::try_path(&mut self.transport, introducer.host, stream, ProbeGoal::Replace, now);
         } else {
             self.transport.heard_from(introducer.host, from, now);
             self.transport.move_endpoint(introducer.host, from);
@@ -245,7 +254,7 @@ impl Gossip {
         from: SocketAddr,
         tag: [u8; 8],
         box_key: &[u8; 32],
-        sealed: &Sealed<'_>,
+        sealed: &SealedPayload<'_>,
         now: Instant,
     ) {
         let Some((host, content, sent)) = self.contacts.open_ack(&mut self.transport, tag, box_key, sealed) else {
@@ -256,8 +265,8 @@ impl Gossip {
         let Some(peer) = self.transport.peers.get_mut(&host).filter(|_| !is_refusal) else { return };
         // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
-        if let stream @ Path::IndirectPath(_) = Path::of(from) {
-            return indirect_path::try_path(&mut self.transport, host, stream, Aim::Replace, now);
+        if let stream @ DatagramPath::IndirectPath(_) = DatagramPath::of(from) {
+            return indirect_path::try_path(&mut self.transport, host, stream, ProbeGoal::Replace, now);
         }
         let round_trip = now.saturating_duration_since(sent);
         if peer.indirect.in_use.is_some() {
@@ -281,14 +290,14 @@ impl Gossip {
     fn handle_ack(
         &mut self,
         host: HostId,
-        from: Path,
+        from: DatagramPath,
         nonce: u64,
         plain: PlainStatus,
         observed: Option<SocketAddr>,
         now: Instant,
     ) {
         detect::note_plain(&mut self.transport, host, plain);
-        if let (Path::Direct(_), Some(peer)) = (from, self.transport.peers.get_mut(&host)) {
+        if let (DatagramPath::Direct(_), Some(peer)) = (from, self.transport.peers.get_mut(&host)) {
             peer.indirect.answered_directly = Some(now);
         }
         if let Some(round_trip) = self.queries.handle_ack(host, nonce, now) {

@@ -5,8 +5,8 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 
-use crate::gossip::box_keys::{OVERLAP, Stage};
-use crate::gossip::pair::Pair;
+use crate::gossip::box_keys::{OVERLAP, ReplacementStage};
+use crate::gossip::pair::PairChannel;
 use crate::gossip::peer::Peer;
 use crate::gossip::replacement::{self, SETTLE};
 use crate::gossip::{Gossip, GossipEvent};
@@ -33,21 +33,21 @@ impl Gossip {
     pub fn hold_box_key(&mut self, now: Instant) {
         self.transport.box_keys.hold(now);
         match self.transport.box_keys.stage {
-            Stage::Steady => {}
-            Stage::Preparing { .. } => replacement::end(&mut self.transport, now),
-            Stage::Overlap { until, .. } => self.end_overlap(until, now),
+            ReplacementStage::Steady => {}
+            ReplacementStage::Preparing { .. } => replacement::end(&mut self.transport, now),
+            ReplacementStage::Overlap { until, .. } => self.end_overlap(until, now),
         }
     }
 
     /// Advances the replacement of the box key.
     pub(super) fn box_key_tick(&mut self, now: Instant) {
         match self.transport.box_keys.stage {
-            Stage::Steady => replacement::prepare_if_due(&mut self.transport, now),
-            Stage::Preparing { until, .. } if until <= now => self.publish_box_key(now),
-            Stage::Preparing { .. } => {}
-            Stage::Overlap { until, .. } if until <= now => self.end_overlap(until, now),
-            Stage::Overlap { until, .. } => {
-                let has_settled = |pair: &Pair| pair.confirmed().is_some_and(|at| at + SETTLE <= now);
+            ReplacementStage::Steady => replacement::prepare_if_due(&mut self.transport, now),
+            ReplacementStage::Preparing { until, .. } if until <= now => self.publish_box_key(now),
+            ReplacementStage::Preparing { .. } => {}
+            ReplacementStage::Overlap { until, .. } if until <= now => self.end_overlap(until, now),
+            ReplacementStage::Overlap { until, .. } => {
+                let has_settled = |pair: &PairChannel| pair.confirmed().is_some_and(|at| at + SETTLE <= now);
                 let settled = replacement::members_with(&self.transport, has_settled);
                 self.switch_box_key(&settled, until, now);
                 self.announce_box_key(now);
@@ -58,9 +58,9 @@ impl Gossip {
 
     /// Changes to the new box key at once if an older member has begun to use it.
     pub(super) fn follow_older_member(&mut self, host: HostId, now: Instant) {
-        let Stage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
+        let ReplacementStage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
         let Some(peer) = self.transport.peers.get(&host) else { return };
-        if peer.sees_new_key_as_restart() && peer.pair.as_ref().and_then(Pair::confirmed).is_some() {
+        if peer.sees_new_key_as_restart() && peer.pair.as_ref().and_then(PairChannel::confirmed).is_some() {
             self.switch_box_key(&[host], until, now);
         }
     }
@@ -80,7 +80,7 @@ impl Gossip {
 
     /// Changes to the new box key for the remaining members. They learn it from a first contact, or from other members.
     fn end_overlap(&mut self, until: Instant, now: Instant) {
-        let remaining = replacement::members_with(&self.transport, Pair::has_next);
+        let remaining = replacement::members_with(&self.transport, PairChannel::has_next);
         self.switch_box_key(&remaining, until, now);
         replacement::end(&mut self.transport, now);
     }

@@ -11,13 +11,13 @@ use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
 use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
 
-use crate::address_labels::Identities;
+use crate::address_labels::AddressLabels;
 use crate::gossip::remainders::MoreLabels;
 use crate::gossip::sharing;
-use crate::gossip::sources::{self, Sources};
-use crate::gossip::view::{GossipEvent, Sharing};
+use crate::gossip::sources::{self, TableSources};
+use crate::gossip::view::{GossipEvent, SharingMode};
 use crate::gossip::{Gossip, labels, names};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 
 impl Gossip {
     /// Sets the addresses of local containers whose labels are still pending. This takes effect when labels are next
@@ -40,7 +40,7 @@ impl Gossip {
         let (changed, remainders) = self.tables.labels.set_own(given.collect());
         self.publish_table::<MoreLabels>(&remainders, &[], now);
         self.subscriptions.notify(&mut self.transport, self.tables.labels.own(), &changed, now);
-        let left_out = if self.sharing.current == Sharing::OnRequest {
+        let left_out = if self.sharing.current == SharingMode::OnRequest {
             self.tables.labels.refresh_own(self.publisher.own(), &self.trust, &mut self.transport.outbox);
             0
         } else {
@@ -60,7 +60,7 @@ impl Gossip {
     /// Publishes the names of this host's containers.
     pub fn publish_names(&mut self, names: ContainerNames, now: Instant) {
         self.refresh_sharing(now);
-        if self.sharing.current != Sharing::OnRequest {
+        if self.sharing.current != SharingMode::OnRequest {
             self.publish_name_records(&names, now);
         }
         self.sharing.names = names;
@@ -71,7 +71,7 @@ impl Gossip {
     /// container to the member begins.
     pub fn introduce_labels(&mut self, member: HostId, address: IpAddr, now: Instant) {
         let own = self.tables.labels.own();
-        if self.sharing.current != Sharing::OnRequest {
+        if self.sharing.current != SharingMode::OnRequest {
             labels::send_for_address(&mut self.transport, &self.store, member, address);
         } else if own.contains_key(&address) && !self.subscriptions.is_subscribed(member, address) {
             self.subscriptions.subscribe(&mut self.transport, own, member, &[address], now);
@@ -110,7 +110,7 @@ impl Gossip {
 
     /// The labels of the addresses in the overlay.
     #[must_use]
-    pub fn identities(&self) -> Arc<Identities> {
+    pub fn identities(&self) -> Arc<AddressLabels> {
         Arc::clone(self.tables.labels.get())
     }
 
@@ -129,7 +129,7 @@ impl Gossip {
 
     /// How other members learn about this host's containers.
     #[must_use]
-    pub fn sharing(&self) -> Sharing {
+    pub fn sharing(&self) -> SharingMode {
         self.sharing.current
     }
 
@@ -171,13 +171,14 @@ impl Gossip {
 
     /// Withdraws the records about this host's containers when the cluster becomes large, and republishes them when it shrinks.
     pub(super) fn refresh_sharing(&mut self, now: Instant) {
-        let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
+        let sources =
+            TableSources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         let Some(before) = self.sharing.decide(sources) else { return };
         self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharing.current));
-        if self.sharing.current == Sharing::OnRequest {
+        if self.sharing.current == SharingMode::OnRequest {
             self.publish_label_records(now);
             self.publish_name_records(&ContainerNames::new(), now);
-        } else if before == Sharing::OnRequest {
+        } else if before == SharingMode::OnRequest {
             self.publish_label_records(now);
             self.publish_name_records(&self.sharing.names.clone(), now);
         }
@@ -194,7 +195,7 @@ impl Gossip {
     /// Publishes this host's label records, or withdraws them while labels are shared on request. Returns how many addresses did not fit.
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = Published::new();
-        let identities = if self.sharing.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
+        let identities = if self.sharing.current == SharingMode::OnRequest { &none } else { self.tables.labels.own() };
         let published = std::mem::take(&mut self.sharing.label_chunks);
         let placed = overlay_wire::gossip::identities::place(published, identities);
         let left_out = placed.left_out;
@@ -231,7 +232,7 @@ impl Gossip {
     fn by_owner(&self, addresses: &[IpAddr]) -> BTreeMap<HostId, Vec<IpAddr>> {
         let mut groups: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
         for address in addresses {
-            if let Some(Owner::Member(owner)) = self.tables.rib().owner(*address) {
+            if let Some(PrefixOwner::Member(owner)) = self.tables.rib().owner(*address) {
                 groups.entry(owner).or_default().push(*address);
             }
         }

@@ -11,11 +11,11 @@ use overlay_wire::membership::certificate::decode_certificate_body;
 
 use crate::cluster::MAX_MEMBERS;
 use crate::gossip::config::{GossipError, StaticMember};
-use crate::gossip::membership::Introduction;
+use crate::gossip::membership::MemberIntroduction;
 use crate::gossip::peer::Peer;
 use crate::gossip::spread::urgency;
 use crate::gossip::validation::is_valid_body;
-use crate::gossip::view::{Authority, CertificateStatus, GossipEvent};
+use crate::gossip::view::{CertificateStatus, GossipEvent, MemberAuthority};
 use crate::gossip::{Gossip, membership};
 use crate::identity::IdentityPublic;
 
@@ -35,7 +35,7 @@ impl Gossip {
             members.into_iter().map(|member| (member.host_id(), member)).collect();
         desired.remove(&self.local.host);
         desired.retain(|host, _| !self.trust.revoked().contains(host));
-        let is_gone = |peer: &&Peer| peer.authority == Authority::Static && !desired.contains_key(&peer.host);
+        let is_gone = |peer: &&Peer| peer.authority == MemberAuthority::Static && !desired.contains_key(&peer.host);
         let gone: Vec<HostId> = self.transport.peers.values().filter(is_gone).map(|peer| peer.host).collect();
         // A host that also has a certificate remains a member.
         for host in gone {
@@ -51,7 +51,7 @@ impl Gossip {
                 Some(peer) => {
                     let moved = peer.member.endpoints != member.endpoints;
                     peer.member = member;
-                    peer.authority = Authority::Static;
+                    peer.authority = MemberAuthority::Static;
                     peer.cert_status = CertificateStatus::Full;
                     peer.is_cut_off = false;
                     if moved && !peer.state.is_reachable() {
@@ -59,7 +59,7 @@ impl Gossip {
                     }
                 }
                 None => {
-                    self.transport.peers.insert(host, Peer::new(member, Authority::Static, now, first_contact));
+                    self.transport.peers.insert(host, Peer::new(member, MemberAuthority::Static, now, first_contact));
                     first_contact += START_SPACING;
                 }
             }
@@ -129,7 +129,7 @@ impl Gossip {
         let certificate = self.trust.active_certificate(host, certificate);
         let (name, allow) = (certificate.certificate.name.clone(), certificate.certificate.grants.clone());
         let member = StaticMember { name, identity, endpoints: Vec::new(), allow };
-        let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate)), now, now);
+        let mut peer = Peer::new(member, MemberAuthority::Certificate(Box::new(certificate)), now, now);
         peer.add_hints(hints);
         self.transport.peers.insert(host, peer);
         self.trust.note_admission(host, now);
@@ -139,7 +139,7 @@ impl Gossip {
         true
     }
 
-    pub(super) fn introduce_member(&mut self, introduction: Introduction, now: Instant) {
+    pub(super) fn introduce_member(&mut self, introduction: MemberIntroduction, now: Instant) {
         let verified = self.trust.verify(&introduction.certificate);
         if let Ok(identity) = verified {
             self.add_member(introduction.certificate, identity, introduction.endpoints, now);
@@ -174,7 +174,7 @@ impl Gossip {
         match key.kind {
             RecordKind::CERTIFICATE => {
                 let is_certified =
-                    self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != Authority::Static);
+                    self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != MemberAuthority::Static);
                 if is_certified {
                     self.fall_back_to_certificate(key.owner, now);
                     self.refresh_cert_statuses(now);

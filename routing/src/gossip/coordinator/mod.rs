@@ -24,5 +24,5 @@ mod report;
 mod take_over;
 mod timers;
 
-pub use documents::Shortfalls;
+pub use documents::GossipShortfalls;
 pub(super) use recovery::FormerMemberCalls;

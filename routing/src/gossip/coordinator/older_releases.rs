@@ -8,11 +8,11 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::chunks::Placed;
 
-use crate::definitions::Import;
+use crate::definitions::ImportedVersion;
 use crate::gossip::Gossip;
 use crate::gossip::config::GossipError;
 use crate::gossip::policy::older_releases;
-use crate::gossip::replication::{Mirror, is_older};
+use crate::gossip::replication::{MirrorScope, is_older};
 use crate::gossip::view::GossipEvent;
 use crate::policy::{ClusterPolicy, highest_revision, stored};
 
@@ -26,8 +26,13 @@ impl Gossip {
         self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
     }
 
-    /// Adds versions from an older author's records, if they are new and not [early](Import::is_early).
-    pub fn import_definitions(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64, now: Instant) {
+    /// Adds versions from an older author's records, if they are new and not [early](ImportedVersion::is_early).
+    pub fn import_definitions(
+        &mut self,
+        imports: impl IntoIterator<Item = ImportedVersion>,
+        now_ms: u64,
+        now: Instant,
+    ) {
         for import in imports {
             self.replication.replica.import(import, now_ms);
         }
@@ -36,7 +41,7 @@ impl Gossip {
 
     /// Returns the definitions to publish for older members. [`GossipEvent::DefinitionsChanged`] reports a change of this too.
     #[must_use]
-    pub fn mirror(&self) -> Mirror {
+    pub fn mirror(&self) -> MirrorScope {
         self.replication.mirror
     }
 
@@ -50,11 +55,11 @@ impl Gossip {
 
         let own = self.local.host;
         let mirror = if !self.replication.replica.has_older_members() || !self.may_define_services(own) {
-            Mirror::Nothing
+            MirrorScope::Nothing
         } else if self.replication.other_authors(&self.transport).nth(MIRRORS - 1).is_some_and(|last| last < own) {
-            Mirror::Own
+            MirrorScope::Own
         } else {
-            Mirror::All
+            MirrorScope::All
         };
 
         if std::mem::replace(&mut self.replication.mirror, mirror) != mirror {
@@ -112,8 +117,12 @@ impl Gossip {
             None => policy.author.to_string(),
         };
         let author = Author { host: policy.author, name };
-        let import =
-            Import { key: stored::key(), rank: policy.revision, content: stored::content(&policy.text), author };
+        let import = ImportedVersion {
+            key: stored::key(),
+            rank: policy.revision,
+            content: stored::content(&policy.text),
+            author,
+        };
 
         self.replication.replica.import(import, unix_now.saturating_mul(1000));
         self.policy.follow(self.replication.replica.definitions(), &mut self.transport.outbox);
@@ -144,9 +153,9 @@ impl Gossip {
         };
 
         let is_responsible = match self.mirror() {
-            Mirror::Nothing => false,
-            Mirror::Own => policy.author == self.local.host,
-            Mirror::All => !is_served_by_author(),
+            MirrorScope::Nothing => false,
+            MirrorScope::Own => policy.author == self.local.host,
+            MirrorScope::All => !is_served_by_author(),
         };
         is_responsible && self.has_policy_right(self.local.host)
     }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_wire::gossip::{Message, PlainStatus, QueryMessage, TraceAnswer, TracedPacket};
 use overlay_wire::{HostId, Prefix};
 
-use crate::gossip::indirect_state::Aim;
+use crate::gossip::indirect_state::ProbeGoal;
 use crate::gossip::paths::DataPath;
 use crate::gossip::reflexive::ReflexiveUse;
 use crate::gossip::{Gossip, detect, indirect_path, paths};
@@ -42,7 +42,7 @@ impl Gossip {
     /// do not, the member's other addresses are tried, and the first to answer is used.
     pub fn note_data_path(&mut self, member: HostId, found: DataPath, now: Instant) {
         if paths::note_data_path(&mut self.transport, member, found, now) {
-            indirect_path::try_other_relays(&mut self.transport, member, Aim::Replace, now);
+            indirect_path::try_other_relays(&mut self.transport, member, ProbeGoal::Replace, now);
         }
     }
 

@@ -8,8 +8,8 @@ use overlay_wire::membership::authority::KEYS_SHARD;
 
 use crate::gossip::config::{GossipError, OwnHost};
 use crate::gossip::documents::document_key;
-use crate::gossip::publish::Returned;
-use crate::gossip::store::{Freshness, Merge, Store};
+use crate::gossip::publish::ReturnedRecordAction;
+use crate::gossip::store::{MergeOutcome, RecordFreshness, RecordStore};
 use crate::gossip::validation::is_valid_body;
 use crate::gossip::verdicts::is_judged;
 use crate::gossip::view::GossipEvent;
@@ -111,9 +111,9 @@ impl Gossip {
             return;
         };
         match self.store.freshness(&record) {
-            Freshness::Newer => {}
-            Freshness::Same => return self.spreader.pushed_by_others(&record.key),
-            Freshness::Older => return,
+            RecordFreshness::Newer => {}
+            RecordFreshness::Same => return self.spreader.pushed_by_others(&record.key),
+            RecordFreshness::Older => return,
         }
         let signed = record.signed_bytes(&self.local.cluster);
         if !is_valid_body(&record)
@@ -128,7 +128,7 @@ impl Gossip {
         if is_host && paths::contact_moved(&mut self.transport.peers, &record, now) {
             self.transport.peers.get_mut(&key.owner).into_iter().for_each(|peer| punch::search_again(peer, now));
         }
-        let run = |store: &Store| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
+        let run = |store: &RecordStore| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
         let run_before = run(&self.store);
         if !self.merge(record) {
             return;
@@ -160,7 +160,7 @@ impl Gossip {
             }
         }
         let freshness = self.store.freshness(&record);
-        if freshness == Freshness::Same {
+        if freshness == RecordFreshness::Same {
             return self.spreader.pushed_by_others(&key);
         }
 
@@ -175,7 +175,7 @@ impl Gossip {
         };
         if is_accepted {
             self.refresh_trust(now);
-        } else if freshness == Freshness::Newer {
+        } else if freshness == RecordFreshness::Newer {
             self.transport.outbox.counters.records_refused += 1;
         }
     }
@@ -184,9 +184,9 @@ impl Gossip {
     fn merge(&mut self, record: Record) -> bool {
         let (key, version) = (record.key, record.version);
         match self.store.merge(record) {
-            Merge::Stored => true,
-            Merge::Ignored => false,
-            Merge::Equivocation { stored } => {
+            MergeOutcome::Stored => true,
+            MergeOutcome::Ignored => false,
+            MergeOutcome::Equivocation { stored } => {
                 self.transport.outbox.emit(GossipEvent::Equivocation { key, version });
                 stored
             }
@@ -204,12 +204,12 @@ impl Gossip {
         }
 
         match self.publisher.handle_returned(&mut self.store, &mut self.transport.outbox, record, now) {
-            Returned::Done => {}
-            Returned::Restored => {
+            ReturnedRecordAction::Done => {}
+            ReturnedRecordAction::Restored => {
                 self.note_membership_record(key, now);
                 self.transport.outbox.emit(GossipEvent::RecordChanged { key });
             }
-            Returned::Overrule(body) => self.publish(key, body, now),
+            ReturnedRecordAction::Overrule(body) => self.publish(key, body, now),
         }
     }
 

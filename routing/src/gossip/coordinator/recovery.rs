@@ -14,7 +14,7 @@ use overlay_wire::membership::{CaId, Rights};
 
 use crate::gossip::Gossip;
 use crate::gossip::peer::Peer;
-use crate::gossip::renewal::Renewal;
+use crate::gossip::renewal::CertificateRenewal;
 use crate::gossip::store::{decode_records, encode_records};
 use crate::gossip::transport::record_messages;
 use crate::gossip::trust::PinUpdate;
@@ -109,7 +109,7 @@ impl Gossip {
                 for host in self.transport.random_reachable(RECOVERY_NOTICE_FANOUT, self.local.host) {
                     messages.iter().for_each(|message| self.transport.send(host, message));
                 }
-                self.renewal = Renewal::default();
+                self.renewal = CertificateRenewal::default();
                 self.former_member_calls = FormerMemberCalls::default();
                 self.transport.outbox.emit(GossipEvent::AuthorityRecovered { authority: ca_id(&authority) });
             }

@@ -11,15 +11,15 @@ use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId, parse_hello};
 
-use crate::crypto::Sealed;
-use crate::gossip::indirect_state::{IndirectPath, Path};
+use crate::crypto::SealedPayload;
+use crate::gossip::indirect_state::{DatagramPath, IndirectPath};
 use crate::gossip::join_origin::{JoinOrigin, JoinPath};
 use crate::gossip::joins::JoinBudget;
 use crate::gossip::reflexive::is_reachable_from_elsewhere;
 use crate::gossip::relaying::{RelaySettings, StreamTarget};
 use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, indirect_path, joins, punch};
-use crate::relay::{Hop, RelayTable};
+use crate::relay::{RelayHop, RelayTable};
 
 impl Gossip {
     /// Replaces the settings for relays and streams. They are published within a second.
@@ -56,7 +56,7 @@ impl Gossip {
 
     /// The route of a member's datagrams while it has no direct path, with the header that they need for a relay.
     #[must_use]
-    pub fn bypass_route(&self, member: HostId) -> Option<(Hop, Option<RelayHeader>)> {
+    pub fn bypass_route(&self, member: HostId) -> Option<(RelayHop, Option<RelayHeader>)> {
         self.transport.route(member, self.transport.peers.get(&member)?.indirect.current()?)
     }
 
@@ -100,8 +100,8 @@ impl Gossip {
             (Some(relay), Ok(Envelope::Sealed { header: head, tag, nonce, ciphertext }))
                 if transport.sender_of(&tag).is_some_and(|it| ShortId::of(it.host) == header.other) =>
             {
-                let sealed = Sealed { header: head, nonce, ciphertext };
-                self.handle_sealed(Path::IndirectPath(IndirectPath::Relay(relay)), tag, &sealed, now);
+                let sealed = SealedPayload { header: head, nonce, ciphertext };
+                self.handle_sealed(DatagramPath::IndirectPath(IndirectPath::Relay(relay)), tag, &sealed, now);
             }
             (_, Err(_)) => self.transport.outbox.counters.malformed += 1,
             _ => self.transport.outbox.counters.unknown_sender += 1,

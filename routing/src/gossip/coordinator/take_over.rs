@@ -16,11 +16,11 @@ use crate::definitions::Definitions;
 use crate::gossip::config::{GossipConfig, GossipError};
 use crate::gossip::documents::document_key;
 use crate::gossip::indirect_state::IndirectPath;
-use crate::gossip::peer::{Outcomes, Peer};
-use crate::gossip::reflexive::Reflexive;
-use crate::gossip::saved::{Blob, COUNTER_MARGIN, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
+use crate::gossip::peer::{LossHistory, Peer};
+use crate::gossip::reflexive::ReflexiveAddresses;
+use crate::gossip::saved::{Base64Blob, COUNTER_MARGIN, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
 use crate::gossip::store::{decode_records, encode_records};
-use crate::gossip::view::{CertificateStatus, MemberState, Sharing};
+use crate::gossip::view::{CertificateStatus, MemberState, SharingMode};
 use crate::gossip::{Gossip, punch};
 
 impl Gossip {
@@ -37,7 +37,7 @@ impl Gossip {
         }
         let document = |shards: &[Record]| {
             let Record { key, version, .. } = *shards.first()?;
-            let bodies = || shards.iter().map(|shard| Blob(shard.body.clone())).collect();
+            let bodies = || shards.iter().map(|shard| Base64Blob(shard.body.clone())).collect();
             (sent.documents.insert((key.owner, key.kind), version) != Some(version)).then(|| SavedDocument {
                 owner: key.owner,
                 kind: key.kind.0,
@@ -52,13 +52,13 @@ impl Gossip {
             next_version: self.publisher.next_version(),
             sequence: self.transport.highest_sequence(),
             introduce_counter: self.contacts.introduce_counter,
-            records: Blob(records),
-            decisions: Blob(encode_records(&self.trust.save())),
-            definitions: has_updates.then(|| Blob(self.definitions().encode(&self.local.cluster))),
+            records: Base64Blob(records),
+            decisions: Base64Blob(encode_records(&self.trust.save())),
+            definitions: has_updates.then(|| Base64Blob(self.definitions().encode(&self.local.cluster))),
             documents: self.store.documents().filter_map(document).collect(),
             members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
             reflexive: self.reflexive.save(now),
-            shares_on_request: self.sharing.current == Sharing::OnRequest,
+            shares_on_request: self.sharing.current == SharingMode::OnRequest,
             label_subscriptions: self.subscriptions.save(),
             pods: self.pods.save(),
         }
@@ -81,9 +81,9 @@ impl Gossip {
             gossip.contacts.introduce_counter = saved.introduce_counter.saturating_add(COUNTER_MARGIN);
             gossip.subscriptions.continue_from(saved.label_subscriptions.version.saturating_add(COUNTER_MARGIN));
             gossip.pods.continue_from(&saved.pods);
-            gossip.reflexive = Reflexive::load(&saved.reflexive, now);
+            gossip.reflexive = ReflexiveAddresses::load(&saved.reflexive, now);
             if saved.shares_on_request {
-                gossip.sharing.current = Sharing::OnRequest;
+                gossip.sharing.current = SharingMode::OnRequest;
             }
         })
     }
@@ -217,7 +217,7 @@ impl Gossip {
         (peer.plain_ours, peer.plain_heard, peer.plain_theirs) =
             (saved.plain_ours, saved.plain_heard, saved.plain_theirs);
         // The answer to a probe that is under way goes to the predecessor, or has not been asked for yet.
-        (peer.rounds, peer.probe) = (Outcomes::load(saved.rounds), None);
+        (peer.rounds, peer.probe) = (LossHistory::load(saved.rounds), None);
         peer.labels.advance_to(saved.label_version);
         if saved.state == MemberState::Suspect || peer.plain_ours != peer.plain_heard {
             peer.verification.next = Some(now);

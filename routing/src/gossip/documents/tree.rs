@@ -10,7 +10,7 @@ pub(super) type ChunkMap = BTreeMap<ChunkHash, Vec<u8>>;
 
 /// The result of walking a document's tree with the chunks received so far.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct FetchProgress {
     /// The hashes that the head leads to so far.
     pub(super) needed: BTreeSet<ChunkHash>,
     /// The needed hashes whose chunks are missing.
@@ -41,8 +41,8 @@ pub(super) fn build(first: usize, bodies: &[Vec<u8>]) -> (DocumentHead, ChunkMap
 }
 
 /// Follows the hashes from the head downwards, until a level has gaps.
-pub(super) fn walk(head: &DocumentHead, chunks: &ChunkMap) -> Progress {
-    let mut progress = Progress::default();
+pub(super) fn walk(head: &DocumentHead, chunks: &ChunkMap) -> FetchProgress {
+    let mut progress = FetchProgress::default();
     let mut below = levels(head.count.into());
     below.pop();
     let mut level = head.top.clone();

@@ -12,7 +12,7 @@ use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_workload
 use overlay_wire::kubernetes::policy::Workload;
 
 use crate::gossip::labels::MAX_RECEIVED;
-use crate::gossip::saved::{Blob, SavedNode};
+use crate::gossip::saved::{Base64Blob, SavedNode};
 use crate::gossip::view::GossipCounters;
 use crate::identity::IdentityPublic;
 
@@ -37,7 +37,7 @@ pub(super) struct KnownPods {
 }
 
 /// The sender of a record, with the values needed to verify its signature.
-pub(super) struct Signer<'a> {
+pub(super) struct RecordSigner<'a> {
     pub(super) host: HostId,
     pub(super) identity: IdentityPublic,
     pub(super) cluster: &'a [u8; 32],
@@ -51,15 +51,15 @@ pub(super) struct Signer<'a> {
 struct NodePods {
     /// The version of its newest message in this run.
     newest: u64,
-    entries: BTreeMap<IpAddr, Entry>,
+    entries: BTreeMap<IpAddr, PodEntry>,
     bytes: usize,
-    incomplete: BTreeMap<IpAddr, Incomplete>,
+    incomplete: BTreeMap<IpAddr, PartialRecord>,
 }
 
 /// A record's version, and its chunks so far.
-type Incomplete = (u64, Vec<Option<Vec<u8>>>);
+type PartialRecord = (u64, Vec<Option<Vec<u8>>>);
 
-struct Entry {
+struct PodEntry {
     workload: Workload,
     /// `None` for a record of an earlier run, which any record of this run replaces.
     version: Option<u64>,
@@ -68,8 +68,9 @@ struct Entry {
 
 impl KnownPods {
     pub(super) fn save(&self) -> Vec<SavedNode> {
-        let pod =
-            |(address, it): (&IpAddr, &Entry)| Some((*address, it.version, Blob(encode_workload(&it.workload).ok()?)));
+        let pod = |(address, it): (&IpAddr, &PodEntry)| {
+            Some((*address, it.version, Base64Blob(encode_workload(&it.workload).ok()?)))
+        };
         let node = |(host, it): (&HostId, &NodePods)| SavedNode {
             host: *host,
             newest: it.newest,
@@ -82,11 +83,11 @@ impl KnownPods {
         let mut known = Self::default();
         for SavedNode { host, newest, pods } in saved {
             known.advance_to(host, newest);
-            for (address, version, Blob(body)) in pods {
+            for (address, version, Base64Blob(body)) in pods {
                 // An address that stays unknown is asked for again.
                 let Ok(workload) = decode_workload(&body) else { continue };
                 let bytes = memory_of(&workload, body.len() + SIGNATURE_BYTES);
-                known.insert(host, address, Entry { workload, version, bytes });
+                known.insert(host, address, PodEntry { workload, version, bytes });
             }
         }
         known
@@ -125,7 +126,7 @@ impl KnownPods {
     /// Takes a chunk, and returns whether its record needs no repetition.
     pub(super) fn handle_chunk(
         &mut self,
-        signer: &Signer<'_>,
+        signer: &RecordSigner<'_>,
         chunk: PodRecordChunk,
         counters: &mut GossipCounters,
     ) -> bool {
@@ -139,7 +140,7 @@ impl KnownPods {
             None => counters.records_refused += 1,
             Some(None) => {}
             Some(Some(workload)) => {
-                let entry = Entry {
+                let entry = PodEntry {
                     version: Some(version),
                     bytes: memory_of(&workload, record.len()),
                     workload: before.clone().filter(|before| *before == workload).unwrap_or(workload),
@@ -175,7 +176,7 @@ impl KnownPods {
     }
 
     /// Returns whether there was space.
-    fn insert(&mut self, host: HostId, address: IpAddr, entry: Entry) -> bool {
+    fn insert(&mut self, host: HostId, address: IpAddr, entry: PodEntry) -> bool {
         let node = self.nodes.entry(host).or_default();
         let bytes = node.bytes + entry.bytes;
         let common_bytes = self.common_bytes - beyond_share(node.bytes) + beyond_share(bytes);
@@ -196,7 +197,7 @@ impl KnownPods {
     }
 }
 
-impl Signer<'_> {
+impl RecordSigner<'_> {
     /// Verifies and decodes a record; `None` if it is forged or malformed. A withdrawal has no workload.
     fn open(&self, address: IpAddr, version: u64, record: &[u8]) -> Option<Option<Workload>> {
         let (body, signature) = record.split_last_chunk::<SIGNATURE_BYTES>()?;
@@ -247,7 +248,7 @@ mod tests {
 
     /// Inserts entries of one size until one is refused, and returns how many there are.
     fn fill(known: &mut KnownPods, host: u8, bytes: usize) -> usize {
-        let entry = || Entry { workload: Workload::Other, version: Some(1), bytes };
+        let entry = || PodEntry { workload: Workload::Other, version: Some(1), bytes };
         (0..100_000).take_while(|at| known.insert(HostId([host; 16]), address(*at), entry())).count()
     }
 

@@ -19,19 +19,19 @@ use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::saved::{COUNTER_MARGIN, SavedPods};
 use super::sharing::is_node;
-use super::sources::Sources;
-use super::store::Store;
-use super::subscriptions::{Subscriptions, Topic as _};
-use super::transport::Transport;
+use super::sources::TableSources;
+use super::store::RecordStore;
+use super::subscriptions::{AddressSubscriptions, SubscriptionTopic as _};
+use super::transport::GossipTransport;
 use super::view::{GossipEvent, MemberState};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 use crate::rib::{ClaimSource, Rib};
 
 mod known;
 mod own;
 
-use known::{KnownPods, Signer};
-use own::OwnPods;
+use known::{KnownPods, RecordSigner};
+use own::OwnPodRecords;
 
 /// How long a request for an address without a record is remembered. It outlasts the longest pause between two repetitions.
 const EARLY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,17 +43,17 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// This node's pods, those of other nodes, and the subscriptions in both directions.
 pub(super) struct PodExchange {
     local: Arc<LocalHost>,
-    own: OwnPods,
+    own: OwnPodRecords,
     known: KnownPods,
-    subscriptions: Subscriptions,
+    subscriptions: AddressSubscriptions,
     /// The addresses that nodes have asked for before there was a record, and until when they are remembered.
     early: BTreeMap<HostId, BTreeMap<IpAddr, Instant>>,
-    nodes: Nodes,
+    nodes: NodeSet,
 }
 
 /// The participating nodes, as of the last rebuild of the routes.
 #[derive(Default)]
-struct Nodes {
+struct NodeSet {
     /// Whether this host is a node.
     includes_self: bool,
     /// The other nodes, and the container prefixes that they own.
@@ -64,11 +64,11 @@ struct Nodes {
 impl PodExchange {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self {
-            own: OwnPods::new(Arc::clone(&local)),
+            own: OwnPodRecords::new(Arc::clone(&local)),
             known: KnownPods::default(),
-            subscriptions: Subscriptions::default(),
+            subscriptions: AddressSubscriptions::default(),
             early: BTreeMap::new(),
-            nodes: Nodes::default(),
+            nodes: NodeSet::default(),
             local,
         }
     }
@@ -110,14 +110,14 @@ impl PodExchange {
     }
 
     /// Repeats the requests and updates that are due.
-    pub(super) fn retry(&mut self, transport: &mut Transport, now: Instant) {
+    pub(super) fn retry(&mut self, transport: &mut GossipTransport, now: Instant) {
         self.subscriptions.retry(transport, &self.own, now);
     }
 
     /// Replaces this node's workloads, notifies the nodes that asked for them, and returns the addresses that do not fit a record.
     pub(super) fn publish(
         &mut self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         workloads: &BTreeMap<IpAddr, Workload>,
         now: Instant,
     ) -> Vec<IpAddr> {
@@ -134,7 +134,13 @@ impl PodExchange {
     }
 
     /// Subscribes to those of the addresses that belong to other nodes and are not known.
-    pub(super) fn ask(&mut self, transport: &mut Transport, store: &Store, addresses: &[IpAddr], now: Instant) {
+    pub(super) fn ask(
+        &mut self,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
+        addresses: &[IpAddr],
+        now: Instant,
+    ) {
         let mut by_owner: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
         for address in addresses {
             if let Some(owner) = self.nodes.owner(*address).filter(|it| self.known.get(*it, *address).is_none()) {
@@ -151,8 +157,8 @@ impl PodExchange {
     /// Subscribes a node to one of this node's addresses, unless it is subscribed already.
     pub(super) fn introduce(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         member: HostId,
         address: IpAddr,
         now: Instant,
@@ -165,8 +171,8 @@ impl PodExchange {
 
     pub(super) fn handle_message(
         &mut self,
-        transport: &mut Transport,
-        store: &Store,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
         host: HostId,
         message: PodMessage,
         now: Instant,
@@ -184,7 +190,7 @@ impl PodExchange {
                 }
                 let owns = &|address| self.nodes.owner(address) == Some(host);
                 let (identity, cluster) = (peer.member.identity, &self.local.cluster);
-                let signer = Signer { host, identity, cluster, boot_epoch: body.boot_epoch, owns };
+                let signer = RecordSigner { host, identity, cluster, boot_epoch: body.boot_epoch, owns };
                 let mut addresses = BTreeSet::new();
                 for chunk in pieces {
                     let address = chunk.address;
@@ -203,7 +209,13 @@ impl PodExchange {
     }
 
     /// Starts over with a member that has restarted. Its pods stay active until it has answered, so no flow has to wait.
-    pub(super) fn handle_restart(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+    pub(super) fn handle_restart(
+        &mut self,
+        transport: &mut GossipTransport,
+        store: &RecordStore,
+        host: HostId,
+        now: Instant,
+    ) {
         self.subscriptions.forget(host);
         self.early.remove(&host);
         self.known.begin_run(host);
@@ -211,7 +223,7 @@ impl PodExchange {
     }
 
     /// Requests all of a member's known pods again, and forgets those that can no longer be requested.
-    pub(super) fn confirm(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+    pub(super) fn confirm(&mut self, transport: &mut GossipTransport, store: &RecordStore, host: HostId, now: Instant) {
         let addresses = self.known.addresses_of(host);
         if addresses.is_empty() {
             return;
@@ -225,7 +237,7 @@ impl PodExchange {
     }
 
     /// Forgets old requests, and the pods of nodes that have been out of reach for so long that they may reuse addresses.
-    pub(super) fn tick(&mut self, transport: &mut Transport, now: Instant) {
+    pub(super) fn tick(&mut self, transport: &mut GossipTransport, now: Instant) {
         self.early.retain(|_, asked| {
             asked.retain(|_, until| *until > now);
             !asked.is_empty()
@@ -240,8 +252,8 @@ impl PodExchange {
     }
 
     /// Follows a rebuild of the routes: forgets hosts that are no longer nodes, and addresses that have changed their owner.
-    pub(super) fn refresh_nodes(&mut self, sources: Sources<'_>, rib: &Arc<Rib>, outbox: &mut Outbox) {
-        let before = std::mem::replace(&mut self.nodes, Nodes::new(sources, rib));
+    pub(super) fn refresh_nodes(&mut self, sources: TableSources<'_>, rib: &Arc<Rib>, outbox: &mut Outbox) {
+        let before = std::mem::replace(&mut self.nodes, NodeSet::new(sources, rib));
         let nodes = &self.nodes;
         let has_moved = before.prefixes != nodes.prefixes;
         if !has_moved && before.includes_self == nodes.includes_self && Arc::ptr_eq(&before.rib, rib) {
@@ -261,7 +273,7 @@ impl PodExchange {
         }
     }
 
-    fn answer(&mut self, transport: &mut Transport, member: HostId, addresses: &[IpAddr], now: Instant) {
+    fn answer(&mut self, transport: &mut GossipTransport, member: HostId, addresses: &[IpAddr], now: Instant) {
         for address in addresses.iter().filter(|address| !self.own.has(address)) {
             let asked = self.early.entry(member).or_default();
             if asked.len() < MAX_EARLY_REQUESTS || asked.contains_key(address) {
@@ -280,12 +292,12 @@ impl PodExchange {
     }
 }
 
-impl Nodes {
-    fn new(sources: Sources<'_>, rib: &Arc<Rib>) -> Self {
+impl NodeSet {
+    fn new(sources: TableSources<'_>, rib: &Arc<Rib>) -> Self {
         let nodes = sources.peers.values().filter(|peer| is_node(peer.authority.certificate()));
         let mut prefixes: BTreeMap<HostId, Vec<Prefix>> = nodes.map(|peer| (peer.host, Vec::new())).collect();
         for claim in rib.best().filter(|claim| matches!(claim.source, ClaimSource::HostRecord { .. })) {
-            if let Owner::Member(host) = claim.owner
+            if let PrefixOwner::Member(host) = claim.owner
                 && let Some(owned) = prefixes.get_mut(&host)
             {
                 owned.push(claim.prefix);
@@ -296,12 +308,12 @@ impl Nodes {
 
     /// The other node that may have a pod at an address. A network that it announces behind itself has no pods.
     fn owner(&self, address: IpAddr) -> Option<HostId> {
-        let Some(Owner::Member(host)) = self.rib.owner(address) else { return None };
+        let Some(PrefixOwner::Member(host)) = self.rib.owner(address) else { return None };
         self.prefixes.get(&host)?.iter().any(|prefix| prefix.contains(address)).then_some(host)
     }
 
     /// Whether both hosts are nodes, and the other one's release knows pod messages.
-    fn speaks_with(&self, store: &Store, host: HostId) -> bool {
+    fn speaks_with(&self, store: &RecordStore, host: HostId) -> bool {
         let has_feature = || store.host_body(host).is_some_and(|body| body.features & FEATURE_PODS != 0);
         self.includes_self && self.prefixes.contains_key(&host) && has_feature()
     }

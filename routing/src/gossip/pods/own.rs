@@ -13,8 +13,8 @@ use overlay_wire::kubernetes::policy::Workload;
 
 use crate::gossip::local::LocalHost;
 use crate::gossip::sharing::is_node;
-use crate::gossip::subscriptions::{Topic, may_send};
-use crate::gossip::transport::Transport;
+use crate::gossip::subscriptions::{SubscriptionTopic, may_send};
+use crate::gossip::transport::GossipTransport;
 
 /// How many signed withdrawals are kept. Others are signed when they are sent.
 const MAX_WITHDRAWALS: usize = 1024;
@@ -23,7 +23,7 @@ const CHUNK_CHARGE: usize = 32;
 /// The most labels and named ports of a pod that is published. Receivers pay for each, however short, out of this node's share.
 const MAX_LABELS_AND_PORTS: usize = 200;
 
-pub(super) struct OwnPods {
+pub(super) struct OwnPodRecords {
     local: Arc<LocalHost>,
     /// Counts the publications of this run.
     pub(super) version: u64,
@@ -34,7 +34,7 @@ pub(super) struct OwnPods {
     withdrawals: BTreeMap<IpAddr, Vec<PodRecordChunk>>,
 }
 
-impl OwnPods {
+impl OwnPodRecords {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self { local, version: 0, workloads: BTreeMap::new(), records: BTreeMap::new(), withdrawals: BTreeMap::new() }
     }
@@ -74,7 +74,7 @@ impl OwnPods {
     /// might never be sent.
     pub(super) fn send(
         &self,
-        transport: &mut Transport,
+        transport: &mut GossipTransport,
         member: HostId,
         occasion: Occasion,
         version: u64,
@@ -115,7 +115,7 @@ fn body_of(workload: &Workload) -> Option<Vec<u8>> {
     }
 }
 
-impl Topic for OwnPods {
+impl SubscriptionTopic for OwnPodRecords {
     fn has(&self, address: &IpAddr) -> bool {
         self.records.contains_key(address)
     }
@@ -124,7 +124,14 @@ impl Topic for OwnPods {
         Message::Pods(PodMessage::Request(addresses))
     }
 
-    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant) {
+    fn send_updates(
+        &self,
+        transport: &mut GossipTransport,
+        member: HostId,
+        version: u64,
+        list: &[IpAddr],
+        now: Instant,
+    ) {
         self.send(transport, member, Occasion::Update, version, list, now);
     }
 }

@@ -14,7 +14,7 @@ use overlay_wire::membership::document::MAX_DOCUMENT_BYTES;
 use overlay_wire::membership::policy::MAX_POLICY_SHARDS;
 use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard, PolicyStatus};
 
-use crate::gossip::store::Store;
+use crate::gossip::store::RecordStore;
 use crate::policy::stored::{hex, policy_hash};
 use crate::policy::{ClusterPolicy, NOTICE};
 
@@ -48,24 +48,24 @@ pub(super) fn translate(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyS
 }
 
 /// Whether an owner's first record belongs to this policy.
-pub(in crate::gossip) fn is_published_by(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
+pub(in crate::gossip) fn is_published_by(store: &RecordStore, owner: HostId, policy: &ClusterPolicy) -> bool {
     let Some(first) = chunk(store, owner, 0) else { return false };
     first.revision == policy.revision && (first.hash == policy.hash || first.piece == notice(&policy.hash).as_bytes())
 }
 
 /// Whether an owner's records may hold a policy that outranks this one.
-pub(in crate::gossip) fn may_outrank(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
+pub(in crate::gossip) fn may_outrank(store: &RecordStore, owner: HostId, policy: &ClusterPolicy) -> bool {
     chunk(store, owner, 0).is_some_and(|first| first.revision >= policy.revision)
         && !is_published_by(store, owner, policy)
 }
 
-fn chunk(store: &Store, owner: HostId, shard: u16) -> Option<PolicyShard> {
+fn chunk(store: &RecordStore, owner: HostId, shard: u16) -> Option<PolicyShard> {
     let record = store.get(&RecordKey { owner, kind: RecordKind::POLICY, shard })?;
     PolicyShard::decode(&record.body, shard).ok()
 }
 
 /// The whole text an owner published, if every chunk of it is here.
-pub(in crate::gossip) fn complete_policy(store: &Store, owner: HostId) -> Option<ClusterPolicy> {
+pub(in crate::gossip) fn complete_policy(store: &RecordStore, owner: HostId) -> Option<ClusterPolicy> {
     let first = chunk(store, owner, 0)?;
     let mut bytes = Vec::new();
     for shard in 0..u16::from(first.count) {

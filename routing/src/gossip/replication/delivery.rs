@@ -7,11 +7,11 @@ use overlay_wire::HostId;
 use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply};
 use rand_core::RngCore as _;
 
-use super::puller::Merged;
+use super::puller::MergedOffer;
 use super::{is_older, offer, send, takes_part};
-use crate::definitions::Replica;
+use crate::definitions::DefinitionReplica;
 use crate::gossip::peer::Peer;
-use crate::gossip::transport::Transport;
+use crate::gossip::transport::GossipTransport;
 
 /// The time for which an author asks for acks. Regular comparisons do the rest.
 const DELIVERY_TIME: Duration = Duration::from_secs(3);
@@ -22,7 +22,7 @@ const BATCH_SIZE: usize = 128;
 
 /// The outcome of this host's last change on a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum DeliveryOutcome {
     /// The member has responded.
     Confirmed(OfferAck),
     /// It seems reachable, but has not responded.
@@ -35,7 +35,7 @@ pub enum Delivery {
 
 /// The author's side.
 #[derive(Default)]
-pub(in crate::gossip) struct Deliveries {
+pub(in crate::gossip) struct DeliveryTracker {
     number: u64,
     acks: BTreeMap<HostId, OfferAck>,
     /// The members that have yet to confirm, in the order of their next offer.
@@ -44,8 +44,8 @@ pub(in crate::gossip) struct Deliveries {
     deadline: Option<Instant>,
 }
 
-impl Deliveries {
-    pub(in crate::gossip) fn begin(&mut self, transport: &mut Transport, now: Instant) {
+impl DeliveryTracker {
+    pub(in crate::gossip) fn begin(&mut self, transport: &mut GossipTransport, now: Instant) {
         *self = Self {
             number: transport.rng.next_u64(),
             acks: BTreeMap::new(),
@@ -59,12 +59,12 @@ impl Deliveries {
         self.pending.is_empty()
     }
 
-    pub(in crate::gossip) fn of(&self, peer: &Peer) -> Delivery {
+    pub(in crate::gossip) fn of(&self, peer: &Peer) -> DeliveryOutcome {
         match self.acks.get(&peer.host) {
-            Some(ack) => Delivery::Confirmed(*ack),
-            None if !peer.state.is_reachable() => Delivery::Unreachable,
-            None if is_older(peer) => Delivery::Older,
-            None => Delivery::Unconfirmed,
+            Some(ack) => DeliveryOutcome::Confirmed(*ack),
+            None if !peer.state.is_reachable() => DeliveryOutcome::Unreachable,
+            None if is_older(peer) => DeliveryOutcome::Older,
+            None => DeliveryOutcome::Unconfirmed,
         }
     }
 
@@ -80,7 +80,7 @@ impl Deliveries {
         }
     }
 
-    pub(super) fn advance(&mut self, transport: &mut Transport, replica: &Replica, now: Instant) {
+    pub(super) fn advance(&mut self, transport: &mut GossipTransport, replica: &DefinitionReplica, now: Instant) {
         if self.poll_timeout().is_none_or(|due| now < due) {
             return;
         }
@@ -105,28 +105,28 @@ impl Deliveries {
 /// The member's side.
 #[derive(Default)]
 pub(in crate::gossip) struct PendingAcks {
-    owed: BTreeMap<HostId, Owed>,
+    owed: BTreeMap<HostId, PendingAck>,
     /// The newest generation on disk.
     pub(in crate::gossip) saved: u64,
     /// The newest generation that could not be written.
     pub(in crate::gossip) unsaved: u64,
 }
 
-struct Owed {
-    merged: Merged,
+struct PendingAck {
+    merged: MergedOffer,
     /// The generation that has to be on disk.
     generation: u64,
 }
 
 impl PendingAcks {
-    pub(super) fn owe(&mut self, merged: Merged, generation: u64) {
+    pub(super) fn owe(&mut self, merged: MergedOffer, generation: u64) {
         // A repeated offer must not postpone its ack.
         if self.owed.get(&merged.host).is_none_or(|owed| owed.merged.number != merged.number) {
-            self.owed.insert(merged.host, Owed { merged, generation });
+            self.owed.insert(merged.host, PendingAck { merged, generation });
         }
     }
 
-    pub(super) fn send_due(&mut self, transport: &mut Transport) {
+    pub(super) fn send_due(&mut self, transport: &mut GossipTransport) {
         self.owed.retain(|host, owed| {
             let ack = if owed.merged.has_refused {
                 OfferAck::Refused

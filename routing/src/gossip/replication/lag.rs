@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 
 use super::takes_part;
-use crate::definitions::Signers;
-use crate::gossip::transport::Transport;
+use crate::definitions::DefinitionSigners;
+use crate::gossip::transport::GossipTransport;
 
 /// The pause before a failed pull is repeated. In a large cluster, the member's next offer may be many minutes away.
 const RETRY: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-pub(super) struct Lags(BTreeMap<HostId, Lag>);
+pub(super) struct LagTracker(BTreeMap<HostId, MemberLag>);
 
-struct Lag {
+struct MemberLag {
     since: Instant,
     retry_at: Instant,
 }
 
-impl Lags {
+impl LagTracker {
     /// Returns the start of the oldest lag.
     pub(super) fn since(&self) -> Option<Instant> {
         self.0.values().map(|lag| lag.since).min()
@@ -28,18 +28,18 @@ impl Lags {
 
     pub(super) fn note_failure(&mut self, host: HostId, now: Instant) {
         let since = self.0.get(&host).map_or(now, |lag| lag.since);
-        self.0.insert(host, Lag { since, retry_at: now + RETRY });
+        self.0.insert(host, MemberLag { since, retry_at: now + RETRY });
     }
 
     /// Notes that this host has all that a member offers.
     ///
     /// That also ends the lags behind members without the permission. Otherwise one forger could raise a problem on every host.
-    pub(super) fn note_success(&mut self, host: HostId, signers: &Signers) {
+    pub(super) fn note_success(&mut self, host: HostId, signers: &DefinitionSigners) {
         self.0.retain(|other, _| *other != host && signers.contains(*other));
     }
 
     /// Forgets the members that are no longer reachable, and returns one whose pull is due again.
-    pub(super) fn poll_retry(&mut self, transport: &Transport, now: Instant) -> Option<HostId> {
+    pub(super) fn poll_retry(&mut self, transport: &GossipTransport, now: Instant) -> Option<HostId> {
         self.0.retain(|host, _| transport.peers.get(host).is_some_and(takes_part));
 
         let (host, lag) =

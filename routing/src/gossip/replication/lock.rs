@@ -11,7 +11,7 @@ use overlay_wire::definition::message::DefinitionMessage;
 use rand_core::RngCore as _;
 
 use super::send;
-use crate::gossip::transport::Transport;
+use crate::gossip::transport::GossipTransport;
 
 /// The interval at which a host repeats its request.
 const RENEWAL: Duration = Duration::from_millis(200);
@@ -23,11 +23,11 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(in crate::gossip) struct WriteLock {
     /// The requests to this host as the arbiter. The first holds the lock.
-    queue: VecDeque<Waiter>,
+    queue: VecDeque<LockWaiter>,
     own: Option<OwnRequest>,
 }
 
-struct Waiter {
+struct LockWaiter {
     host: HostId,
     nonce: u64,
     heard_at: Instant,
@@ -35,7 +35,7 @@ struct Waiter {
 
 struct OwnRequest {
     nonce: u64,
-    state: State,
+    state: LockState,
     arbiter: Option<HostId>,
     began: Instant,
     heard_at: Instant,
@@ -43,7 +43,7 @@ struct OwnRequest {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum LockState {
     Waiting,
     /// The grant has not been polled yet.
     Granted,
@@ -51,15 +51,21 @@ enum State {
 }
 
 impl WriteLock {
-    pub(in crate::gossip) fn request(&mut self, transport: &mut Transport, now: Instant) {
+    pub(in crate::gossip) fn request(&mut self, transport: &mut GossipTransport, now: Instant) {
         self.release(transport);
 
         let nonce = transport.rng.next_u64();
-        self.own =
-            Some(OwnRequest { nonce, state: State::Waiting, arbiter: None, began: now, heard_at: now, renew_at: now });
+        self.own = Some(OwnRequest {
+            nonce,
+            state: LockState::Waiting,
+            arbiter: None,
+            began: now,
+            heard_at: now,
+            renew_at: now,
+        });
     }
 
-    pub(in crate::gossip) fn release(&mut self, transport: &mut Transport) {
+    pub(in crate::gossip) fn release(&mut self, transport: &mut GossipTransport) {
         let Some(OwnRequest { nonce, arbiter: Some(arbiter), .. }) = self.own.take() else { return };
         if arbiter == transport.host() {
             self.handle_unlock(transport, arbiter, nonce);
@@ -69,13 +75,13 @@ impl WriteLock {
     }
 
     pub(in crate::gossip) fn held_since(&self) -> Option<Instant> {
-        if let State::HeldSince(since) = self.own.as_ref()?.state { Some(since) } else { None }
+        if let LockState::HeldSince(since) = self.own.as_ref()?.state { Some(since) } else { None }
     }
 
     /// Returns true once, when this host has got the lock.
     pub(super) fn poll_granted(&mut self, now: Instant) -> bool {
-        let Some(own) = self.own.as_mut().filter(|own| own.state == State::Granted) else { return false };
-        own.state = State::HeldSince(now);
+        let Some(own) = self.own.as_mut().filter(|own| own.state == LockState::Granted) else { return false };
+        own.state = LockState::HeldSince(now);
         true
     }
 
@@ -88,17 +94,17 @@ impl WriteLock {
     }
 
     /// Repeats this host's request. Until it is granted, it follows a change of the arbiter.
-    pub(super) fn renew(&mut self, transport: &mut Transport, arbiter: Option<HostId>, now: Instant) {
+    pub(super) fn renew(&mut self, transport: &mut GossipTransport, arbiter: Option<HostId>, now: Instant) {
         let Some(own) = &mut self.own else { return };
         own.renew_at = now + RENEWAL;
 
-        if own.state == State::Waiting {
+        if own.state == LockState::Waiting {
             if own.arbiter != arbiter || arbiter == Some(transport.host()) {
                 own.arbiter = arbiter;
                 own.heard_at = now;
             }
             if now >= own.heard_at + LEASE || now >= own.began + MAX_WAIT {
-                own.state = State::Granted;
+                own.state = LockState::Granted;
             }
         }
 
@@ -110,12 +116,12 @@ impl WriteLock {
         }
     }
 
-    pub(super) fn handle_lock(&mut self, transport: &mut Transport, host: HostId, nonce: u64, now: Instant) {
+    pub(super) fn handle_lock(&mut self, transport: &mut GossipTransport, host: HostId, nonce: u64, now: Instant) {
         self.queue
             .retain(|waiter| if waiter.host == host { waiter.nonce == nonce } else { now < waiter.heard_at + LEASE });
         match self.queue.iter_mut().find(|waiter| waiter.host == host) {
             Some(waiter) => waiter.heard_at = now,
-            None => self.queue.push_back(Waiter { host, nonce, heard_at: now }),
+            None => self.queue.push_back(LockWaiter { host, nonce, heard_at: now }),
         }
 
         if self.queue.front().is_some_and(|owner| owner.host == host) {
@@ -125,7 +131,7 @@ impl WriteLock {
         }
     }
 
-    pub(super) fn handle_unlock(&mut self, transport: &mut Transport, host: HostId, nonce: u64) {
+    pub(super) fn handle_unlock(&mut self, transport: &mut GossipTransport, host: HostId, nonce: u64) {
         let Some(place) = self.queue.iter().position(|waiter| waiter.host == host && waiter.nonce == nonce) else {
             return;
         };
@@ -141,9 +147,9 @@ impl WriteLock {
         }
     }
 
-    pub(super) fn handle_granted(&mut self, transport: &mut Transport, arbiter: HostId, nonce: u64) {
+    pub(super) fn handle_granted(&mut self, transport: &mut GossipTransport, arbiter: HostId, nonce: u64) {
         match self.own.as_mut().filter(|own| own.nonce == nonce && own.arbiter == Some(arbiter)) {
-            Some(own) if own.state == State::Waiting => own.state = State::Granted,
+            Some(own) if own.state == LockState::Waiting => own.state = LockState::Granted,
             Some(_) => {}
             // The request is over, or has gone to another arbiter.
             None if arbiter == transport.host() => self.handle_unlock(transport, arbiter, nonce),
@@ -151,8 +157,8 @@ impl WriteLock {
         }
     }
 
-    fn grant(&mut self, transport: &mut Transport) {
-        let Some(&Waiter { host, nonce, .. }) = self.queue.front() else { return };
+    fn grant(&mut self, transport: &mut GossipTransport) {
+        let Some(&LockWaiter { host, nonce, .. }) = self.queue.front() else { return };
         if host == transport.host() {
             self.handle_granted(transport, host, nonce);
         } else {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, MAX_REQUESTS, Request, Response, Subtree};
 use overlay_wire::definition::{MAX_VERSION_BYTES, VersionId};
 
-use crate::definitions::{Entry, Index};
+use crate::definitions::{DefinitionEntry, VersionIndex};
 
 /// The wait for responses beyond two round trips.
 const RETRY: Duration = Duration::from_millis(100);
@@ -21,7 +21,7 @@ const MAX_HELD_CHUNKS: usize = 4096;
 /// The most requests that wait. A round that meets only the largest versions causes about 53,000.
 const MAX_QUEUED: usize = 1 << 17;
 
-pub(super) struct Pull {
+pub(super) struct DefinitionPull {
     pub(super) nonce: u32,
     /// Whether a version was replaced before it arrived, so that another pull has to follow.
     pub(super) is_outdated: bool,
@@ -38,14 +38,14 @@ pub(super) struct Pull {
 }
 
 /// The next step of a pull.
-pub(super) enum Step {
+pub(super) enum PullStep {
     Wait,
     Send(DefinitionMessage),
     Finished,
     Failed,
 }
 
-impl Pull {
+impl DefinitionPull {
     pub(super) fn new(nonce: u32, now: Instant) -> Self {
         Self {
             nonce,
@@ -65,7 +65,12 @@ impl Pull {
     }
 
     /// Handles the response to a request in flight. Returns the version that it completes, which is not verified yet.
-    pub(super) fn handle_response(&mut self, index: &Index, request: Request, response: Response) -> Option<Entry> {
+    pub(super) fn handle_response(
+        &mut self,
+        index: &VersionIndex,
+        request: Request,
+        response: Response,
+    ) -> Option<DefinitionEntry> {
         self.in_flight.remove(&request);
         self.silent_rounds = 0;
 
@@ -110,9 +115,9 @@ impl Pull {
         mut has: impl FnMut(VersionId) -> bool,
         round_trip: Duration,
         now: Instant,
-    ) -> Step {
+    ) -> PullStep {
         if !self.in_flight.is_empty() && now < self.retry_at {
-            return Step::Wait;
+            return PullStep::Wait;
         }
 
         self.chunks.retain(|id, _| !has(*id));
@@ -122,7 +127,7 @@ impl Pull {
             || held_chunks > MAX_HELD_CHUNKS
             || self.queue.len() > MAX_QUEUED
         {
-            return Step::Failed;
+            return PullStep::Failed;
         }
 
         while self.in_flight.len() < MAX_REQUESTS
@@ -133,19 +138,19 @@ impl Pull {
             }
         }
         if self.in_flight.is_empty() {
-            return Step::Finished;
+            return PullStep::Finished;
         }
 
         self.silent_rounds += 1;
         self.retry_at = now + RETRY + 2 * round_trip;
-        Step::Send(DefinitionMessage::Requests(self.nonce, self.in_flight.iter().copied().collect()))
+        PullStep::Send(DefinitionMessage::Requests(self.nonce, self.in_flight.iter().copied().collect()))
     }
 
     pub(super) fn poll_timeout(&self) -> Instant {
         self.retry_at
     }
 
-    fn handle_chunk(&mut self, id: VersionId, number: u16, count: u16, bytes: Vec<u8>) -> Option<Entry> {
+    fn handle_chunk(&mut self, id: VersionId, number: u16, count: u16, bytes: Vec<u8>) -> Option<DefinitionEntry> {
         let count = count.min(MAX_VERSION_BYTES.div_ceil(CHUNK_BYTES) as u16);
         if number == 0 {
             self.queue.extend((1..count).map(|number| Request::Fetch(id, number)));
@@ -158,7 +163,7 @@ impl Pull {
         }
 
         let whole: Vec<u8> = self.chunks.remove(&id)?.into_values().flatten().collect();
-        let entry = Entry::decode(&whole).ok().filter(|entry| entry.id() == id);
+        let entry = DefinitionEntry::decode(&whole).ok().filter(|entry| entry.id() == id);
         self.is_outdated |= entry.is_none();
         entry
     }

@@ -8,14 +8,14 @@ use overlay_wire::HostId;
 use overlay_wire::definition::message::{Digest, Reply, Request, Response, Subtree};
 use rand_core::RngCore as _;
 
-use super::lag::Lags;
-use super::pull::{Pull, Step};
-use super::staging::Staging;
-use super::{Budget, send, supports_trial_timers};
-use crate::definitions::{Entry, MAX_STORED_BYTES, Replica};
+use super::lag::LagTracker;
+use super::pull::{DefinitionPull, PullStep};
+use super::staging::StagedVersions;
+use super::{DatagramBudget, send, supports_trial_timers};
+use crate::definitions::{DefinitionEntry, DefinitionReplica, MAX_STORED_BYTES};
 use crate::gossip::local::LocalHost;
-use crate::gossip::transport::Transport;
-use crate::gossip::trust::Trust;
+use crate::gossip::transport::GossipTransport;
+use crate::gossip::trust::TrustState;
 
 /// Concurrent pulls from members with the permission, and as many from the others. So those cannot keep a change from arriving.
 const MAX_PULLS: usize = 3;
@@ -28,7 +28,7 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
 /// An offer that has been dealt with, and whose sender wants an ack.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Merged {
+pub(super) struct MergedOffer {
     pub(super) host: HostId,
     pub(super) number: u64,
     pub(super) has_refused: bool,
@@ -36,7 +36,7 @@ pub(super) struct Merged {
 
 /// The reasons to pull from a member.
 #[derive(Debug, Clone, Copy, Default)]
-struct Demand {
+struct PullReasons {
     /// The digest that it has offered; `None` if its present one is unknown.
     digest: Option<Digest>,
     /// The number of the ack that it wants.
@@ -44,9 +44,9 @@ struct Demand {
     is_consultation: bool,
 }
 
-struct Session {
-    pull: Pull,
-    reasons: Demand,
+struct PullSession {
+    pull: DefinitionPull,
+    reasons: PullReasons,
     trust_epoch: u64,
     has_refused: bool,
     /// The datagrams that may still arrive without counting against the member's budget.
@@ -54,28 +54,28 @@ struct Session {
 }
 
 /// The last pull from a member that left nothing to fetch.
-struct Pulled {
+struct CompletedPull {
     digest: Digest,
     trust_epoch: u64,
     at: Instant,
     has_refused: bool,
 }
 
-pub(in crate::gossip) struct Puller {
+pub(in crate::gossip) struct PullScheduler {
     local: Arc<LocalHost>,
-    reasons_by_host: BTreeMap<HostId, Demand>,
+    reasons_by_host: BTreeMap<HostId, PullReasons>,
     /// The keys of `reasons_by_host` in the order of their arrival.
     waiting: VecDeque<HostId>,
-    sessions: BTreeMap<HostId, Session>,
-    pulled: BTreeMap<HostId, Pulled>,
-    staging: Staging,
-    merged: Vec<Merged>,
+    sessions: BTreeMap<HostId, PullSession>,
+    pulled: BTreeMap<HostId, CompletedPull>,
+    staging: StagedVersions,
+    merged: Vec<MergedOffer>,
     /// The members that a change on this host waits for.
     consulted: BTreeSet<HostId>,
-    lags: Lags,
+    lags: LagTracker,
 }
 
-impl Puller {
+impl PullScheduler {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self {
             local,
@@ -83,10 +83,10 @@ impl Puller {
             waiting: VecDeque::new(),
             sessions: BTreeMap::new(),
             pulled: BTreeMap::new(),
-            staging: Staging::default(),
+            staging: StagedVersions::default(),
             merged: Vec::new(),
             consulted: BTreeSet::new(),
-            lags: Lags::default(),
+            lags: LagTracker::default(),
         }
     }
 
@@ -103,7 +103,7 @@ impl Puller {
         self.lags.since()
     }
 
-    pub(super) fn handle_offer(&mut self, replica: &Replica, host: HostId, digest: Digest, reply: Reply) {
+    pub(super) fn handle_offer(&mut self, replica: &DefinitionReplica, host: HostId, digest: Digest, reply: Reply) {
         if digest == replica.index().digest(Subtree::ROOT) {
             self.lags.note_success(host, replica.signers());
         }
@@ -121,7 +121,7 @@ impl Puller {
     }
 
     /// Pulls again from a member whose last pull has failed, if one is due.
-    pub(in crate::gossip) fn retry_failed(&mut self, transport: &Transport, now: Instant) {
+    pub(in crate::gossip) fn retry_failed(&mut self, transport: &GossipTransport, now: Instant) {
         if let Some(host) = self.lags.poll_retry(transport, now) {
             self.reasons(host);
         }
@@ -140,15 +140,15 @@ impl Puller {
 
     pub(super) fn handle_responses(
         &mut self,
-        replica: &Replica,
-        trust: &Trust,
+        replica: &DefinitionReplica,
+        trust: &TrustState,
         host: HostId,
         nonce: u32,
         responses: Vec<(Request, Response)>,
         now: Instant,
-    ) -> Budget {
+    ) -> DatagramBudget {
         let Some(session) = self.sessions.get_mut(&host).filter(|session| session.pull.nonce == nonce) else {
-            return Budget::Gossip;
+            return DatagramBudget::Gossip;
         };
         let now_ms = trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
 
@@ -182,13 +182,13 @@ impl Puller {
         }
 
         if session.free_datagrams == 0 {
-            return Budget::Gossip;
+            return DatagramBudget::Gossip;
         }
         session.free_datagrams -= 1;
-        Budget::Transfer
+        DatagramBudget::Transfer
     }
 
-    pub(super) fn advance(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
+    pub(super) fn advance(&mut self, transport: &mut GossipTransport, replica: &mut DefinitionReplica, now: Instant) {
         self.run_sessions(transport, replica, now);
         if !self.waiting.is_empty() {
             self.start_sessions(transport, replica, now);
@@ -201,7 +201,7 @@ impl Puller {
         self.staging.untimed.remove(&trial_id).is_some()
     }
 
-    pub(super) fn poll_merged(&mut self) -> Option<Merged> {
+    pub(super) fn poll_merged(&mut self) -> Option<MergedOffer> {
         self.merged.pop()
     }
 
@@ -214,14 +214,14 @@ impl Puller {
         self.pulled.remove(&host);
     }
 
-    fn reasons(&mut self, host: HostId) -> &mut Demand {
+    fn reasons(&mut self, host: HostId) -> &mut PullReasons {
         self.reasons_by_host.entry(host).or_insert_with(|| {
             self.waiting.push_back(host);
-            Demand::default()
+            PullReasons::default()
         })
     }
 
-    fn start_sessions(&mut self, transport: &mut Transport, replica: &Replica, now: Instant) {
+    fn start_sessions(&mut self, transport: &mut GossipTransport, replica: &DefinitionReplica, now: Instant) {
         let own_digest = replica.index().digest(Subtree::ROOT);
 
         for host in std::mem::take(&mut self.waiting) {
@@ -235,10 +235,10 @@ impl Puller {
 
             if !reasons.is_consultation && (is_same || pulled.is_some()) {
                 let has_refused = !is_same && pulled.is_some_and(|pulled| pulled.has_refused);
-                self.merged.extend(reasons.ack.map(|number| Merged { host, number, has_refused }));
+                self.merged.extend(reasons.ack.map(|number| MergedOffer { host, number, has_refused }));
             } else if self.may_start(replica, host) {
-                let session = Session {
-                    pull: Pull::new(transport.rng.next_u32(), now),
+                let session = PullSession {
+                    pull: DefinitionPull::new(transport.rng.next_u32(), now),
                     reasons,
                     trust_epoch: replica.trust_epoch(),
                     has_refused: false,
@@ -251,13 +251,13 @@ impl Puller {
         }
     }
 
-    fn may_start(&self, replica: &Replica, host: HostId) -> bool {
+    fn may_start(&self, replica: &DefinitionReplica, host: HostId) -> bool {
         let has_right = |host: HostId| replica.signers().contains(host);
         let competing = self.sessions.keys().filter(|other| has_right(**other) == has_right(host));
         !self.sessions.contains_key(&host) && competing.count() < MAX_PULLS
     }
 
-    fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
+    fn run_sessions(&mut self, transport: &mut GossipTransport, replica: &mut DefinitionReplica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
             if transport.peers.get(&host).is_some_and(supports_trial_timers) {
                 session.pull.ask_about(self.staging.untimed.keys().copied());
@@ -267,14 +267,14 @@ impl Puller {
             let has = |id| replica.index().get(id).is_some() || self.staging.note_listed(host, id);
 
             match session.pull.poll_step(has, round_trip.min(MAX_ROUND_TRIP), now) {
-                Step::Wait => {}
-                Step::Send(requests) => send(transport, host, requests),
-                Step::Finished if !session.pull.is_outdated => {
+                PullStep::Wait => {}
+                PullStep::Send(requests) => send(transport, host, requests),
+                PullStep::Finished if !session.pull.is_outdated => {
                     self.finish(replica, host, &session, now);
                     continue;
                 }
                 // The member offers again, and the staged versions are not fetched twice.
-                Step::Finished | Step::Failed => {
+                PullStep::Finished | PullStep::Failed => {
                     self.staging.handle_pull_failed(host);
                     self.lags.note_failure(host, now);
                     self.end_consultation(host, &session);
@@ -290,8 +290,8 @@ impl Puller {
         }
     }
 
-    fn finish(&mut self, replica: &mut Replica, host: HostId, session: &Session, now: Instant) {
-        let Session { reasons, trust_epoch, has_refused, .. } = *session;
+    fn finish(&mut self, replica: &mut DefinitionReplica, host: HostId, session: &PullSession, now: Instant) {
+        let PullSession { reasons, trust_epoch, has_refused, .. } = *session;
         self.staging.handle_pull_finished(replica, host);
         self.end_consultation(host, session);
 
@@ -301,13 +301,13 @@ impl Puller {
             self.lags.note_success(host, replica.signers());
         }
 
-        self.merged.extend(reasons.ack.map(|number| Merged { host, number, has_refused }));
+        self.merged.extend(reasons.ack.map(|number| MergedOffer { host, number, has_refused }));
         if let Some(digest) = reasons.digest {
-            self.pulled.insert(host, Pulled { digest, trust_epoch, at: now, has_refused });
+            self.pulled.insert(host, CompletedPull { digest, trust_epoch, at: now, has_refused });
         }
     }
 
-    fn end_consultation(&mut self, host: HostId, session: &Session) {
+    fn end_consultation(&mut self, host: HostId, session: &PullSession) {
         if session.reasons.is_consultation {
             self.consulted.remove(&host);
         }
@@ -318,7 +318,13 @@ impl Puller {
 ///
 /// Configured members need not all know each other. So a sender with the right also vouches for an unknown signer, and the entry is
 /// then stored without the signature that could not be verified.
-fn authenticate(entry: Entry, sender: HostId, replica: &Replica, trust: &Trust, cluster: &[u8; 32]) -> Option<Entry> {
+fn authenticate(
+    entry: DefinitionEntry,
+    sender: HostId,
+    replica: &DefinitionReplica,
+    trust: &TrustState,
+    cluster: &[u8; 32],
+) -> Option<DefinitionEntry> {
     let signers = replica.signers();
     if signers.verify(&entry, cluster) {
         return Some(entry);
@@ -326,5 +332,6 @@ fn authenticate(entry: Entry, sender: HostId, replica: &Replica, trust: &Trust, 
 
     let signer = entry.signature()?.signer;
     let is_unknown = !signers.contains(signer) && !trust.revoked().contains(&signer);
-    (is_unknown && signers.may_sign(sender, entry.key().kind)).then(|| Entry::new(entry.version().clone(), None))
+    (is_unknown && signers.may_sign(sender, entry.key().kind))
+        .then(|| DefinitionEntry::new(entry.version().clone(), None))
 }

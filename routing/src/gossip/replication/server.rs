@@ -7,11 +7,11 @@ use overlay_wire::HostId;
 use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, Request, Response};
 
 use super::trials::TrialClock;
-use super::{Budget, send};
-use crate::definitions::Index;
+use super::{DatagramBudget, send};
+use crate::definitions::VersionIndex;
 use crate::gossip::limiter::{Bucket, Rate};
 use crate::gossip::peer::ANSWER_RATE;
-use crate::gossip::transport::Transport;
+use crate::gossip::transport::GossipTransport;
 
 /// Bytes sent to one member that is reached directly.
 const MEMBER_RATE: Rate = Rate { per_second: 1 << 20, burst: 2 << 20 };
@@ -24,17 +24,17 @@ const ENCODING_COST_DIVISOR: usize = 64;
 
 /// The state that members ask about.
 #[derive(Clone, Copy)]
-pub(super) struct Holdings<'a> {
-    pub(super) index: &'a Index,
+pub(super) struct ServedState<'a> {
+    pub(super) index: &'a VersionIndex,
     pub(super) trials: &'a TrialClock,
 }
 
-pub(super) struct Server {
+pub(super) struct PullServer {
     members: BTreeMap<HostId, Bucket>,
     total: Bucket,
 }
 
-impl Server {
+impl PullServer {
     pub(super) fn new(now: Instant) -> Self {
         Self { members: BTreeMap::new(), total: Bucket::full(TOTAL_RATE, now) }
     }
@@ -42,15 +42,15 @@ impl Server {
     /// Sends the responses as far as the budgets allow. The member asks again for the rest.
     pub(super) fn respond(
         &mut self,
-        transport: &mut Transport,
-        Holdings { index, trials }: Holdings<'_>,
+        transport: &mut GossipTransport,
+        ServedState { index, trials }: ServedState<'_>,
         host: HostId,
         nonce: u32,
         requests: &[Request],
         now: Instant,
-    ) -> Budget {
+    ) -> DatagramBudget {
         if !self.charge(transport, host, ENVELOPE_BYTES * (1 + requests.len() / 4), now) {
-            return Budget::Gossip;
+            return DatagramBudget::Gossip;
         }
 
         let mut encoded = BTreeMap::new();
@@ -75,11 +75,11 @@ impl Server {
 
         for message in DefinitionMessage::pack(nonce, responses) {
             if !self.charge(transport, host, ENVELOPE_BYTES + message.encoded_len(), now) {
-                return Budget::Gossip;
+                return DatagramBudget::Gossip;
             }
             send(transport, host, message);
         }
-        Budget::Transfer
+        DatagramBudget::Transfer
     }
 
     pub(super) fn forget(&mut self, host: HostId) {
@@ -87,7 +87,7 @@ impl Server {
     }
 
     /// Takes bytes from the budgets. A member must have answered a probe, or a forged address could direct them at a third party.
-    fn charge(&mut self, transport: &mut Transport, host: HostId, bytes: usize, now: Instant) -> bool {
+    fn charge(&mut self, transport: &mut GossipTransport, host: HostId, bytes: usize, now: Instant) -> bool {
         let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return false };
         let bytes = bytes as u64;
         if !self.total.has(TOTAL_RATE, bytes, now) {

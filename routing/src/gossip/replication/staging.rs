@@ -6,11 +6,11 @@ use std::sync::Arc;
 use overlay_wire::HostId;
 use overlay_wire::definition::VersionId;
 
-use crate::definitions::{Entry, Replica};
+use crate::definitions::{DefinitionEntry, DefinitionReplica};
 
 #[derive(Default)]
-pub(super) struct Staging {
-    entries: BTreeMap<VersionId, Arc<Entry>>,
+pub(super) struct StagedVersions {
+    entries: BTreeMap<VersionId, Arc<DefinitionEntry>>,
     bytes: usize,
     /// The members whose running pull has met a staged version.
     suppliers: BTreeSet<HostId>,
@@ -18,7 +18,7 @@ pub(super) struct Staging {
     pub(super) untimed: BTreeMap<u64, HostId>,
 }
 
-impl Staging {
+impl StagedVersions {
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -27,7 +27,7 @@ impl Staging {
         self.bytes
     }
 
-    pub(super) fn insert(&mut self, supplier: HostId, entry: Entry) {
+    pub(super) fn insert(&mut self, supplier: HostId, entry: DefinitionEntry) {
         self.suppliers.insert(supplier);
         self.untimed.extend(entry.trial_id().map(|id| (id, supplier)));
         self.bytes += entry.bytes();
@@ -53,7 +53,7 @@ impl Staging {
     ///
     /// This member may not know a trial that another has supplied. Such versions wait for that one to report the time left, because the
     /// wall clock alone could bring a lapsed trial back.
-    pub(super) fn handle_pull_finished(&mut self, replica: &mut Replica, host: HostId) {
+    pub(super) fn handle_pull_finished(&mut self, replica: &mut DefinitionReplica, host: HostId) {
         if !self.suppliers.is_empty() && !self.suppliers.remove(&host) {
             return;
         }
@@ -69,7 +69,7 @@ impl Staging {
         replica.merge(complete);
     }
 
-    pub(super) fn merge_into(&mut self, replica: &mut Replica) {
+    pub(super) fn merge_into(&mut self, replica: &mut DefinitionReplica) {
         if !self.is_empty() {
             replica.merge(std::mem::take(self).entries.into_values());
         }
@@ -82,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    fn version(name: &str, trial: Option<Trial>) -> Entry {
+    fn version(name: &str, trial: Option<Trial>) -> DefinitionEntry {
         let version = Version {
             key: Key::new(Kind::SITE, name),
             rank: 1,
@@ -93,14 +93,14 @@ mod tests {
             at_ms: 1,
             author: Author { host: HostId([1; 16]), name: "h1".to_owned() },
         };
-        Entry::new(version, None)
+        DefinitionEntry::new(version, None)
     }
 
     #[test]
     fn trial_waits_for_the_member_that_supplied_it() {
         let [knowing, unknowing] = [HostId([1; 16]), HostId([2; 16])];
-        let mut staging = Staging::default();
-        let mut replica = Replica::default();
+        let mut staging = StagedVersions::default();
+        let mut replica = DefinitionReplica::default();
         staging.insert(knowing, version("tried.test", Some(Trial { until_ms: 9, before: None })));
         staging.insert(unknowing, version("lasting.test", None));
 

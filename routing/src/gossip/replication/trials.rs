@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::definitions::{Entry, LAPSED, Replica, TrialTimes};
+use crate::definitions::{DefinitionEntry, DefinitionReplica, LAPSED, TrialTimes};
 use crate::policy::CLOCK_TOLERANCE;
 
 #[derive(Debug, Default)]
@@ -18,24 +18,24 @@ pub(in crate::gossip) struct TrialClock {
     /// The wall clock in Unix milliseconds, and the moment at which it was read.
     wall: Option<(u64, Instant)>,
     /// The trials of the store by id; `None` once they have lapsed.
-    timers: BTreeMap<u64, Option<Timer>>,
+    timers: BTreeMap<u64, Option<TrialTimer>>,
     /// The deadlines of trials whose versions are not in the store yet.
     announced: BTreeMap<u64, Instant>,
     /// The timer that runs out first.
-    next: Option<Timer>,
+    next: Option<TrialTimer>,
     /// The generation of the store whose versions have these timers.
     generation: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Timer {
+struct TrialTimer {
     deadline: Instant,
     /// The same by the wall clock, which goes on while a machine is suspended.
     end_ms: u64,
     is_estimate: bool,
 }
 
-impl Timer {
+impl TrialTimer {
     fn new(left: Duration, is_estimate: bool, now: Instant, now_ms: u64) -> Self {
         // An author may state any length.
         let left = left.min(Duration::from_millis(u32::MAX.into()));
@@ -53,12 +53,12 @@ impl TrialClock {
     }
 
     /// Notes that this host has just written a version.
-    pub(in crate::gossip) fn handle_written(&mut self, entry: &Entry, now: Instant) {
+    pub(in crate::gossip) fn handle_written(&mut self, entry: &DefinitionEntry, now: Instant) {
         if let Some(trial) = entry.trial_times()
             && let Some(now_ms) = self.wall_clock(now)
         {
             let left = Duration::from_millis(trial.id.saturating_sub(now_ms));
-            self.announced.insert(trial.id, Timer::new(left, false, now, now_ms).deadline);
+            self.announced.insert(trial.id, TrialTimer::new(left, false, now, now_ms).deadline);
         }
     }
 
@@ -78,7 +78,7 @@ impl TrialClock {
             && let Some(Some(timer)) = self.timers.get_mut(&id)
             && timer.is_estimate
         {
-            *timer = Timer::new(left.min(timer.deadline.saturating_duration_since(now)), false, now, now_ms);
+            *timer = TrialTimer::new(left.min(timer.deadline.saturating_duration_since(now)), false, now, now_ms);
             self.generation = None;
         }
     }
@@ -97,13 +97,13 @@ impl TrialClock {
     }
 
     /// Whether a timer has run out, or the store has versions that may need one.
-    pub(in crate::gossip) fn is_due(&self, replica: &Replica, now: Instant) -> bool {
+    pub(in crate::gossip) fn is_due(&self, replica: &DefinitionReplica, now: Instant) -> bool {
         let Some(now_ms) = self.wall_clock(now) else { return false };
         self.generation != Some(replica.generation()) || self.next.is_some_and(|next| !next.is_running(now, now_ms))
     }
 
     /// Starts and ends timers, and gives the store's versions their ends.
-    pub(super) fn advance(&mut self, replica: &mut Replica, now: Instant) {
+    pub(super) fn advance(&mut self, replica: &mut DefinitionReplica, now: Instant) {
         let Some(now_ms) = self.wall_clock(now).filter(|_| self.is_due(replica, now)) else { return };
 
         let mut timers = BTreeMap::new();
@@ -117,7 +117,7 @@ impl TrialClock {
 
         // After a jump of the wall clock, the first by one clock need not be the first by the other.
         let running = timers.values().flatten().copied();
-        self.next = running.reduce(|one, other| Timer {
+        self.next = running.reduce(|one, other| TrialTimer {
             deadline: one.deadline.min(other.deadline),
             end_ms: one.end_ms.min(other.end_ms),
             ..one
@@ -130,15 +130,15 @@ impl TrialClock {
         self.next.map(|next| next.deadline)
     }
 
-    fn start(&self, trial: TrialTimes, now: Instant, now_ms: u64) -> Timer {
+    fn start(&self, trial: TrialTimes, now: Instant, now_ms: u64) -> TrialTimer {
         let by_wall_clock = |end_ms: u64| Duration::from_millis(end_ms.saturating_sub(now_ms));
         let Some(deadline) = self.announced.get(&trial.id).filter(|_| trial.end_ms != LAPSED) else {
-            return Timer::new(by_wall_clock(trial.end_ms).min(trial.length), true, now, now_ms);
+            return TrialTimer::new(by_wall_clock(trial.end_ms).min(trial.length), true, now, now_ms);
         };
 
         // The supplier may lie, so it cannot bring back a trial that is long over by this host's clock.
         let at_most = by_wall_clock(trial.id.saturating_add(CLOCK_TOLERANCE.as_millis() as u64));
-        Timer::new(deadline.saturating_duration_since(now).min(trial.length).min(at_most), false, now, now_ms)
+        TrialTimer::new(deadline.saturating_duration_since(now).min(trial.length).min(at_most), false, now, now_ms)
     }
 
     fn wall_clock(&self, now: Instant) -> Option<u64> {

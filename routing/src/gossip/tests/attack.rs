@@ -36,7 +36,7 @@ fn routes_record(key: &IdentityKey, version: u64, routes: &[&str]) -> Record {
     sign(key, Record { key: key_of, version, body, signature: [0; 64] })
 }
 
-type Summary = (Vec<Record>, Vec<(HostId, MemberState, Option<SocketAddr>)>, Vec<crate::rib::Claim>);
+type Summary = (Vec<Record>, Vec<(HostId, MemberState, Option<SocketAddr>)>, Vec<crate::rib::RouteClaim>);
 
 fn summary(gossip: &Gossip) -> Summary {
     let members = gossip.members().into_iter().map(|view| (view.host, view.state, view.endpoint));

@@ -8,11 +8,11 @@ use overlay_wire::membership::{Labels, PolicyOutcome, PolicyStatus, Rights, Seri
 
 use super::sim::{Sim, address, grant, key, member, own_host, prefix};
 use crate::gossip::{
-    Authority, CertificateStatus, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, Introduction,
-    MemberState, Membership, cluster_id,
+    CertificateStatus, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, MemberAuthority,
+    MemberIntroduction, MemberState, MembershipConfig, cluster_id,
 };
 use crate::membership::{CaKey, Issuer, IssuerConfig};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const DAY: u64 = 24 * 3600;
@@ -45,16 +45,18 @@ pub(super) fn certify(by: &CaKey, certificate: Certificate) -> SignedCertificate
     by.certify(&cluster_id("prod"), certificate).expect("it fits")
 }
 
-pub(super) fn membership(index: usize, certificate: SignedCertificate, introduced: &[usize]) -> Membership {
-    let introduce =
-        |other: &usize| Introduction { certificate: certify(&ca(1), said(*other)), endpoints: vec![address(*other)] };
-    Membership {
+pub(super) fn membership(index: usize, certificate: SignedCertificate, introduced: &[usize]) -> MembershipConfig {
+    let introduce = |other: &usize| MemberIntroduction {
+        certificate: certify(&ca(1), said(*other)),
+        endpoints: vec![address(*other)],
+    };
+    MembershipConfig {
         unix_now: NOW,
         trusted: vec![ca(1).public()],
         certificate: Some(certificate),
         introductions: introduced.iter().map(introduce).collect(),
         is_issuer: index == 0,
-        ..Membership::default()
+        ..MembershipConfig::default()
     }
 }
 
@@ -92,7 +94,7 @@ pub(super) fn all_know_all(sim: &Sim) -> bool {
     (0..count).all(|a| (0..count).all(|b| a == b || is_member(sim, b, a))) && sim.all_up() && sim.converged()
 }
 
-pub(super) fn owner(sim: &Sim, at: usize, ip: &str) -> Option<Owner> {
+pub(super) fn owner(sim: &Sim, at: usize, ip: &str) -> Option<PrefixOwner> {
     sim.nodes[at].gossip.rib().owner(ip.parse().expect("address"))
 }
 
@@ -138,10 +140,10 @@ fn hosts_that_know_only_the_issuer_find_each_other() {
     let mut sim = cluster(8, 61);
     let took = sim.run_until(SECOND * 10, all_know_all);
     assert!(took < SECOND * 6, "{took:?}");
-    assert_eq!(owner(&sim, 3, "10.42.7.1"), Some(Owner::Member(key(6).host_id())));
+    assert_eq!(owner(&sim, 3, "10.42.7.1"), Some(PrefixOwner::Member(key(6).host_id())));
     let view = sim.nodes[3].gossip.member(key(6).host_id()).expect("a member");
     assert_eq!((view.name.as_str(), view.standing), ("h7", CertificateStatus::Full));
-    assert_eq!(view.authority, Authority::Certificate(Box::new(certify(&ca(1), said(6)))));
+    assert_eq!(view.authority, MemberAuthority::Certificate(Box::new(certify(&ca(1), said(6)))));
 }
 
 #[test]
@@ -164,13 +166,13 @@ fn configured_and_certified_members_live_in_one_cluster() {
     sim.push(gossip, address(2));
     sim.run_until(SECOND * 10, all_know_all);
     let view = |at: usize, of: usize| sim.nodes[at].gossip.member(key(of).host_id()).expect("a member").authority;
-    assert_eq!(view(0, 1), Authority::Static);
-    assert_ne!(view(0, 2), Authority::Static);
-    assert_ne!(view(2, 1), Authority::Static);
+    assert_eq!(view(0, 1), MemberAuthority::Static);
+    assert_ne!(view(0, 2), MemberAuthority::Static);
+    assert_ne!(view(2, 1), MemberAuthority::Static);
     // A member removed from the file stays if it has a certificate, and goes if it has none.
     let now = sim.now;
     sim.nodes[0].gossip.set_members(Vec::new(), now).expect("few");
-    assert_ne!(sim.nodes[0].gossip.member(key(1).host_id()).expect("a member").authority, Authority::Static);
+    assert_ne!(sim.nodes[0].gossip.member(key(1).host_id()).expect("a member").authority, MemberAuthority::Static);
     sim.nodes[0].gossip.set_members(vec![member(7)], now).expect("few");
     assert!(is_member(&sim, 7, 0));
     sim.nodes[0].gossip.set_members(Vec::new(), now).expect("few");
@@ -202,7 +204,7 @@ fn revoked_host_is_gone_everywhere_and_for_ever() {
     // Neither does restarting a host that knew of it: its saved records are restored.
     let kept = sim.nodes[1].gossip.records_to_save();
     let mut again = bare(1, 77, sim.now, 2000);
-    let entered = Membership { remembered: kept, ..membership(1, certify(&ca(1), said(1)), &[5]) };
+    let entered = MembershipConfig { remembered: kept, ..membership(1, certify(&ca(1), said(1)), &[5]) };
     again.set_membership(entered, sim.now).expect("valid");
     assert!(again.revoked().contains(&key(5).host_id()));
     assert!(again.member(key(5).host_id()).is_none() && again.member(key(2).host_id()).is_some());
@@ -257,7 +259,8 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     sim.nodes[4].gossip.set_certificate(short, now).expect("its own");
     sim.run_until(SECOND * 10, all_know_all);
     announce(&mut sim, 4, &["172.20.1.0/24"]);
-    let owned = |sim: &Sim, ip: &str| (0..4).all(|at| owner(sim, at, ip) == Some(Owner::Member(key(4).host_id())));
+    let owned =
+        |sim: &Sim, ip: &str| (0..4).all(|at| owner(sim, at, ip) == Some(PrefixOwner::Member(key(4).host_id())));
     sim.run_until(SECOND * 5, |sim| owned(sim, "172.20.1.1"));
     set_time(&mut sim, NOW + 2 * DAY);
     let status = |sim: &Sim, at: usize| sim.nodes[at].gossip.member(key(4).host_id()).expect("a member").standing;
@@ -297,7 +300,7 @@ fn clock_that_is_wrong_takes_nothing_away() {
         sim.run_for(SECOND * 3);
         assert!(sim.all_up());
         assert!(sim.nodes[2].gossip.members().iter().all(|view| view.standing == CertificateStatus::Full));
-        assert_eq!(owner(&sim, 2, "10.42.1.1"), Some(Owner::Member(key(0).host_id())));
+        assert_eq!(owner(&sim, 2, "10.42.1.1"), Some(PrefixOwner::Member(key(0).host_id())));
         let now = sim.now;
         sim.nodes[2].gossip.set_unix_time(NOW, now);
         assert!(!sim.nodes[2].gossip.is_clock_suspect());
@@ -440,7 +443,7 @@ fn certificates_renew_by_themselves_at_two_thirds() {
         assert_eq!(held.certificate.not_after, due + 30 * DAY, "h{}", index + 1);
         let view = |at: usize| sim.nodes[at].gossip.member(key(index).host_id());
         let known =
-            (0..4).filter_map(view).all(|view| view.authority == Authority::Certificate(Box::new(held.clone())));
+            (0..4).filter_map(view).all(|view| view.authority == MemberAuthority::Certificate(Box::new(held.clone())));
         assert!(known);
     }
     let before = requests(&sim).len();
@@ -460,7 +463,7 @@ fn issuer_with_the_key_of_before_is_passed_over() {
         }
         let introduced: &[usize] = if index == 0 { &[] } else { &[0] };
         let entered = membership(index, certify(&ca(1), certificate), introduced);
-        gossip.set_membership(Membership { is_issuer: index < 2, ..entered }, sim.now).expect("valid");
+        gossip.set_membership(MembershipConfig { is_issuer: index < 2, ..entered }, sim.now).expect("valid");
         sim.push(gossip, address(index));
     }
     sim.run_until(SECOND * 10, all_know_all);
@@ -524,7 +527,7 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
     let refused = late.set_membership(membership(2, certificate.clone(), &[0]), sim.now);
     assert!(matches!(refused, Err(GossipError::Certificate(_))), "{refused:?}");
     late.set_membership(
-        Membership { certificate: None, remembered: before, ..membership(2, certificate, &[]) },
+        MembershipConfig { certificate: None, remembered: before, ..membership(2, certificate, &[]) },
         sim.now,
     )
     .expect("valid");
@@ -590,7 +593,8 @@ fn host_that_knows_nobody_finds_the_cluster_through_an_introduction() {
     gossip.set_membership(membership(2, certify(&ca(1), said(2)), &[]), sim.now).expect("valid");
     sim.push(gossip, address(2));
     for (authority, at, is_found) in [(2, 0, false), (1, 9, false), (1, 0, true)] {
-        let introduction = Introduction { certificate: certify(&ca(authority), said(0)), endpoints: vec![address(at)] };
+        let introduction =
+            MemberIntroduction { certificate: certify(&ca(authority), said(0)), endpoints: vec![address(at)] };
         let now = sim.now;
         sim.nodes[2].gossip.introduce(introduction, now);
         sim.run_for(SECOND * 10);

@@ -7,7 +7,7 @@ use overlay_wire::gossip::{PlainStatus, RecordKey, RecordKind, RouteAnnouncement
 
 use super::sim::{Sim, grant, key, member, own_host, prefix};
 use crate::gossip::{DownReason, GossipEvent, MemberState};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -20,7 +20,7 @@ fn announce(sim: &mut Sim, index: usize, routes: &[&str]) {
     sim.nodes[index].gossip.announce(routes, now).expect("few routes");
 }
 
-fn owner(sim: &Sim, at: usize, ip: &str) -> Option<Owner> {
+fn owner(sim: &Sim, at: usize, ip: &str) -> Option<PrefixOwner> {
     sim.nodes[at].gossip.rib().owner(ip.parse().expect("address"))
 }
 
@@ -34,9 +34,9 @@ fn two_nodes_meet_within_100_ms_and_know_each_others_subnet() {
     let mut sim = Sim::new(2, 1);
     let took = sim.run_until(SECOND, |sim| sim.all_up() && sim.converged());
     assert!(took < Duration::from_millis(100), "{took:?}");
-    assert_eq!(owner(&sim, 0, "10.42.2.9"), Some(Owner::Member(sim.id(1))));
-    assert_eq!(owner(&sim, 1, "10.42.1.9"), Some(Owner::Member(sim.id(0))));
-    assert_eq!(owner(&sim, 0, "10.42.1.9"), Some(Owner::Local));
+    assert_eq!(owner(&sim, 0, "10.42.2.9"), Some(PrefixOwner::Member(sim.id(1))));
+    assert_eq!(owner(&sim, 1, "10.42.1.9"), Some(PrefixOwner::Member(sim.id(0))));
+    assert_eq!(owner(&sim, 0, "10.42.1.9"), Some(PrefixOwner::Local));
     sim.run_for(SECOND * 3);
     let view = sim.nodes[0].gossip.member(sim.id(1)).expect("a member");
     assert_eq!((view.validated_source, view.endpoint), (Some(sim.nodes[1].address), Some(sim.nodes[1].address)));
@@ -76,7 +76,7 @@ fn ten_nodes_converge_and_spread_a_route() {
     sim.run_until(SECOND * 3, |sim| sim.all_up() && sim.converged());
     announce(&mut sim, 4, &["172.16.5.0/24"]);
     let took = sim.run_until(SECOND * 2, |sim| {
-        (0..10).filter(|at| *at != 4).all(|at| owner(sim, at, "172.16.5.1") == Some(Owner::Member(sim.id(4))))
+        (0..10).filter(|at| *at != 4).all(|at| owner(sim, at, "172.16.5.1") == Some(PrefixOwner::Member(sim.id(4))))
     });
     assert!(took < Duration::from_millis(1500), "{took:?}");
 }
@@ -153,7 +153,7 @@ fn dead_node_is_found_down_and_its_records_stay() {
     sim.nodes[2].alive = false;
     let took = sim.run_until(SECOND * 15, |sim| (0..2).all(|at| sim.state(2, at) == MemberState::Down));
     assert!(took >= SECOND * 3 && took < SECOND * 10, "{took:?}");
-    assert_eq!(owner(&sim, 0, "10.42.3.1"), Some(Owner::Member(sim.id(2))));
+    assert_eq!(owner(&sim, 0, "10.42.3.1"), Some(PrefixOwner::Member(sim.id(2))));
     sim.nodes[2].alive = true;
     let took = sim.run_until(SECOND * 10, Sim::all_up);
     assert!(took <= SECOND * 7, "{took:?}");
@@ -184,7 +184,7 @@ fn partition_heals_and_records_made_on_both_sides_meet() {
     sim.cut.clear();
     let took = sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     assert!(took <= SECOND * 8, "{took:?}");
-    assert_eq!(owner(&sim, 5, "172.16.1.1"), Some(Owner::Member(sim.id(0))));
+    assert_eq!(owner(&sim, 5, "172.16.1.1"), Some(PrefixOwner::Member(sim.id(0))));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use overlay_wire::membership::Rights;
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, issuer, membership, revoke, said};
 use super::sim::{Sim, address, own_host};
-use crate::definitions::{Edit, EditError, Entry, Replica};
-use crate::gossip::{Delivery, OwnHost, SentRecords};
+use crate::definitions::{DefinitionEdit, DefinitionEntry, DefinitionReplica, EditError};
+use crate::gossip::{DeliveryOutcome, OwnHost, SentRecords};
 
 pub(super) fn join(sim: &mut Sim) {
     let index = sim.nodes.len();
@@ -43,10 +43,10 @@ fn write(
     node: usize,
     sites: std::ops::Range<usize>,
     text: Option<&str>,
-) -> Result<Arc<Entry>, EditError> {
+) -> Result<Arc<DefinitionEntry>, EditError> {
     let now_ms = NOW * 1000 + (sim.now - sim.start).as_millis() as u64;
     let gossip = &mut sim.nodes[node].gossip;
-    let edits = sites.map(site).map(|key| Edit::Write {
+    let edits = sites.map(site).map(|key| DefinitionEdit::Write {
         base: gossip.definitions().current(&key).map(|entry| entry.id()),
         key,
         content: Content { text: text.map(str::to_owned), trial: None },
@@ -62,18 +62,18 @@ fn text(sim: &Sim, node: usize) -> Option<&str> {
 }
 
 /// Makes a member offer this entry and nothing else.
-fn plant(sim: &mut Sim, node: usize, entry: Arc<Entry>) {
+fn plant(sim: &mut Sim, node: usize, entry: Arc<DefinitionEntry>) {
     let replica = &mut sim.nodes[node].gossip.replication.replica;
     let signers = replica.signers().clone();
-    *replica = Replica::default();
+    *replica = DefinitionReplica::default();
     replica.set_signers(signers);
     sim.nodes[node].gossip.commit_definitions(vec![entry], sim.now);
 }
 
 /// Returns a newer version with the signature of the original.
-fn forge(original: &Entry) -> Arc<Entry> {
+fn forge(original: &DefinitionEntry) -> Arc<DefinitionEntry> {
     let newer = Version { rank: original.version().rank + 1000, ..original.version().clone() };
-    Arc::new(Entry::new(newer, original.signature().copied()))
+    Arc::new(DefinitionEntry::new(newer, original.signature().copied()))
 }
 
 fn send(sim: &mut Sim, from: usize, to: usize, message: DefinitionMessage) {
@@ -110,7 +110,7 @@ fn member_without_rights_can_neither_forge_nor_bring_back() {
     }
 
     let deliveries = sim.nodes[2].gossip.deliveries().unwrap();
-    assert_eq!(deliveries[&sim.id(3)], Delivery::Confirmed(OfferAck::Refused));
+    assert_eq!(deliveries[&sim.id(3)], DeliveryOutcome::Confirmed(OfferAck::Refused));
 }
 
 #[test]
@@ -184,10 +184,10 @@ fn author_learns_who_has_saved_its_change() {
 
     let deliveries = sim.nodes[0].gossip.deliveries().unwrap();
     let expected = [
-        Delivery::Confirmed(OfferAck::Saved),
-        Delivery::Confirmed(OfferAck::Unsaved),
-        Delivery::Unconfirmed,
-        Delivery::Unreachable,
+        DeliveryOutcome::Confirmed(OfferAck::Saved),
+        DeliveryOutcome::Confirmed(OfferAck::Unsaved),
+        DeliveryOutcome::Unconfirmed,
+        DeliveryOutcome::Unreachable,
     ];
     assert_eq!([1, 2, 3, 4].map(|node| deliveries[&sim.id(node)]), expected);
 }
@@ -246,7 +246,7 @@ fn pull_that_brings_nothing_does_not_put_half_a_command_in_force() {
 fn replayed_versions_do_not_count_as_arriving() {
     let mut sim = cluster(3);
     write(&mut sim, 0, 0..200, Some("old")).unwrap();
-    let old: Vec<Arc<Entry>> = sim.nodes[0].gossip.definitions().of_kind(Kind::SITE).cloned().collect();
+    let old: Vec<Arc<DefinitionEntry>> = sim.nodes[0].gossip.definitions().of_kind(Kind::SITE).cloned().collect();
     write(&mut sim, 0, 0..200, Some("new")).unwrap();
     sim.run_for(SECOND);
 

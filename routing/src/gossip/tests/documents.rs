@@ -20,7 +20,7 @@ use overlay_wire::service::{Definition, Health, Instance, Registration};
 use super::certified::{all_know_all, cluster};
 use super::sim::Sim;
 use crate::gossip::documents::document_key;
-use crate::gossip::{OwnHost, Shortfalls};
+use crate::gossip::{GossipShortfalls, OwnHost};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -100,7 +100,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     }
     sim.run_for(SECOND * 2);
     converge(&mut sim);
-    let Shortfalls { left_out, in_documents, too_old, .. } = sim.nodes[0].gossip.shortfalls();
+    let GossipShortfalls { left_out, in_documents, too_old, .. } = sim.nodes[0].gossip.shortfalls();
     assert!(left_out.is_empty() && too_old.is_empty() && in_documents.contains(&RecordKind::EGRESS_SOURCES));
     for node in &mut sim.nodes[1..] {
         assert_eq!(node.gossip.names()[&host], names(1004));
@@ -129,7 +129,7 @@ fn one_more_entry_costs_a_few_datagrams_and_a_shrunk_document_is_withdrawn() {
     assert!(publish(&mut sim, names(8001)) < 50);
     // Those that remain were all in the document. They move into records, where older hosts see them.
     publish(&mut sim, names(8001).split_off("project99"));
-    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     let (now, host) = (sim.now, sim.id(0));
     sim.nodes[0].gossip.publish_names(names(100), now);
-    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
     sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0))].into(), now);
     assert_eq!(sim.nodes[0].gossip.shortfalls().too_old, [sim.id(2)]);
     let has_zone = |sim: &Sim| {
@@ -244,7 +244,7 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
     sim.nodes[0].gossip.publish_policy(3, "small", now).unwrap();
     converge(&mut sim);
     assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.text == "small")));
-    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
 }
 
 #[test]

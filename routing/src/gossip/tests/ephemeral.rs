@@ -5,7 +5,9 @@ use overlay_wire::membership::{EPHEMERAL_LABEL, Labels, Rights, SignedCertificat
 
 use super::certified::{NOW, SECOND, ca, issuer};
 use super::sim::{Sim, address, key, own_host};
-use crate::gossip::{Absences, Gossip, GossipConfig, Introduction, Membership, Overdue, OwnHost, cluster_id};
+use crate::gossip::{
+    AbsenceTracker, Gossip, GossipConfig, MemberIntroduction, MembershipConfig, OverdueMembers, OwnHost, cluster_id,
+};
 use crate::membership::{Issuer, TokenRequest};
 
 /// The seconds of silence after which a host is removed.
@@ -15,7 +17,7 @@ const TIMEOUT: u32 = 20;
 struct Fleet {
     sim: Sim,
     issuer: Issuer,
-    absences: Absences,
+    absences: AbsenceTracker,
     /// The number of hosts that have joined, which also picks the next one's key.
     joined: usize,
 }
@@ -23,7 +25,7 @@ struct Fleet {
 impl Fleet {
     fn new(lasting: usize, ephemeral: usize) -> Self {
         let issuer = issuer(&Sim::new(1, 0));
-        let mut fleet = Self { sim: Sim::new(0, 84), issuer, absences: Absences::default(), joined: 0 };
+        let mut fleet = Self { sim: Sim::new(0, 84), issuer, absences: AbsenceTracker::default(), joined: 0 };
         (0..lasting).for_each(|node| fleet.join(node, Labels::new()));
         (lasting..lasting + ephemeral).for_each(|node| fleet.join(node, ephemeral_label(TIMEOUT)));
         fleet.sim.run_until(SECOND * 60, |sim| {
@@ -52,9 +54,11 @@ impl Fleet {
         let config =
             GossipConfig { identity, cluster: cluster_id("prod"), own, members: Vec::new(), foreign: Vec::new() };
         let mut gossip = Gossip::new(config, seed, self.sim.now, 1000).expect("valid");
-        let introduce =
-            |issuer: &SignedCertificate| Introduction { certificate: issuer.clone(), endpoints: vec![address(0)] };
-        let membership = Membership {
+        let introduce = |issuer: &SignedCertificate| MemberIntroduction {
+            certificate: issuer.clone(),
+            endpoints: vec![address(0)],
+        };
+        let membership = MembershipConfig {
             unix_now: NOW,
             trusted: vec![ca(1).public()],
             certificate: Some(certificate),
@@ -67,7 +71,7 @@ impl Fleet {
                 .into_iter()
                 .collect(),
             is_issuer: node == 0,
-            ..Membership::default()
+            ..MembershipConfig::default()
         };
         gossip.set_membership(membership, self.sim.now).expect("valid");
         match self.sim.nodes.get_mut(node) {
@@ -77,8 +81,8 @@ impl Fleet {
     }
 
     /// Runs the cluster, and the issuer's watch as the daemon does. Returns its last finding.
-    fn run(&mut self, seconds: u32) -> Overdue {
-        let mut overdue = Overdue::default();
+    fn run(&mut self, seconds: u32) -> OverdueMembers {
+        let mut overdue = OverdueMembers::default();
         for _ in 0..seconds {
             self.sim.run_for(SECOND);
             overdue = self.absences.observe(&self.sim.nodes[0].gossip.members(), self.sim.now);
@@ -157,7 +161,7 @@ fn issuer_removes_the_smaller_side_of_a_partition_and_never_the_larger() {
     assert_eq!(fleet.members_at(0), 6);
 
     fleet.sim.cut.clear();
-    assert_eq!(fleet.run(90), Overdue::default());
+    assert_eq!(fleet.run(90), OverdueMembers::default());
     fleet.sim.partition(&[0, 1, 2, 3], &[4, 5, 6]);
     fleet.run(90);
     assert_eq!(fleet.members_at(0), 3);
@@ -221,7 +225,7 @@ fn hosts_that_died_together_block_no_later_removal_and_go_when_one_joins() {
     assert_eq!(fleet.members_at(0), 6);
 
     fleet.join(2, ephemeral_label(TIMEOUT));
-    assert_eq!(fleet.run(30), Overdue::default());
+    assert_eq!(fleet.run(30), OverdueMembers::default());
     assert_eq!(fleet.members_at(0), 2);
 }
 
@@ -244,7 +248,7 @@ fn hosts_that_had_left_before_a_restart_are_still_gone() {
     }
     let later = fleet.sim.now + SECOND * 2 * TIMEOUT;
 
-    assert_eq!(Absences::default().observe(&members, later).doubtful.len(), 3);
+    assert_eq!(AbsenceTracker::default().observe(&members, later).doubtful.len(), 3);
     let saved = members.iter().map(|member| member.host).collect();
-    assert_eq!(Absences::restore(saved).observe(&members, later).gone.len(), 3);
+    assert_eq!(AbsenceTracker::restore(saved).observe(&members, later).gone.len(), 3);
 }

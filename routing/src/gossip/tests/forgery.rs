@@ -11,7 +11,7 @@ use overlay_wire::{Encapsulation, Mtu};
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, cluster, membership, said};
 use super::sim::{address, key};
-use crate::gossip::{Authority, Gossip, MAX_MEMBERS, Membership, cluster_id};
+use crate::gossip::{Gossip, MAX_MEMBERS, MemberAuthority, MembershipConfig, cluster_id};
 use crate::identity::IdentityKey;
 use crate::membership::ca_id;
 use crate::policy::stored::policy_hash;
@@ -169,8 +169,8 @@ fn certificate_of_before_does_not_bring_back_what_was_taken_away() {
         let body = certificate_body(&certify(&ca(1), said));
         relay(&mut gossip, signed(&key(1), key(1).host_id(), RecordKind::CERTIFICATE, 0, version, body), now);
         match gossip.member(key(1).host_id()).expect("a member").authority {
-            Authority::Certificate(held) => (held.certificate.serial, held.certificate.rights),
-            Authority::Static => panic!("it is certified"),
+            MemberAuthority::Certificate(held) => (held.certificate.serial, held.certificate.rights),
+            MemberAuthority::Static => panic!("it is certified"),
         }
     };
     let start = said(1).not_before;
@@ -208,7 +208,8 @@ fn first_contact_without_a_certificate_that_counts_is_silent() {
     let answers = |gossip: &mut Gossip, index: usize, by: &crate::membership::CaKey, whose: usize| {
         let mut stranger = bare(index, 60, now, 1000);
         let certificate = certify(by, Certificate { identity: *key(whose).public().as_bytes(), ..said(index) });
-        let entered = Membership { trusted: vec![by.public(), ca(1).public()], ..membership(index, certificate, &[0]) };
+        let entered =
+            MembershipConfig { trusted: vec![by.public(), ca(1).public()], ..membership(index, certificate, &[0]) };
         if stranger.set_membership(entered, now).is_err() {
             return None;
         }

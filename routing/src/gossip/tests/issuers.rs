@@ -6,9 +6,9 @@ use super::certified::{
     DAY, NOW, SECOND, all_know_all, announce, bare, ca, certify, cluster, issuer, membership, owner, said, set_time,
 };
 use super::sim::{Sim, address, grant, prefix};
-use crate::gossip::{CertificateStatus, GossipEvent, Membership};
-use crate::membership::{GrantRefusal, Issuer, Taken, grants_after};
-use crate::ownership::Owner;
+use crate::gossip::{CertificateStatus, GossipEvent, MembershipConfig};
+use crate::membership::{GrantRefusal, Issuer, TakenRanges, grants_after};
+use crate::ownership::PrefixOwner;
 
 const LAN: &str = "192.168.7.0/24";
 
@@ -54,7 +54,7 @@ fn seen(sim: &Sim) -> (Serial, CertificateStatus) {
 #[test]
 fn ended_grant_stays_ended_whatever_its_holder_publishes() {
     let mut sim = running_cluster(4, 301);
-    let (mut issuer, grantee) = (issuer(&sim), Some(Owner::Member(sim.id(1))));
+    let (mut issuer, grantee) = (issuer(&sim), Some(PrefixOwner::Member(sim.id(1))));
     let all_say = |sim: &Sim, expected| [0, 2, 3].iter().all(|at| owner(sim, *at, "192.168.7.9") == expected);
     announce(&mut sim, 1, &[LAN]);
     sim.run_for(SECOND * 3);
@@ -78,7 +78,7 @@ fn ended_grant_stays_ended_whatever_its_holder_publishes() {
 #[test]
 fn grant_is_refused_where_it_would_take_something_from_others() {
     let other = Certificate { grants: vec![grant(LAN)], ..said(2) };
-    let taken = Taken { overlay: vec![prefix("10.42.0.0/16"), prefix("fd42::/48")], certificates: vec![&other] };
+    let taken = TakenRanges { overlay: vec![prefix("10.42.0.0/16"), prefix("fd42::/48")], certificates: vec![&other] };
     let give = |held: &Certificate, text: &str| grants_after(held, prefix(text), GrantAction::Give, &taken);
     let end = |held: &Certificate, text: &str| grants_after(held, prefix(text), GrantAction::End, &taken);
     let mut held = said(1);
@@ -173,7 +173,7 @@ fn issuer_restored_to_before_any_member_hears_them_before_it_acts() {
     sim.nodes[0].gossip.publish_issuer(7, &body, sim.now);
     sim.run_for(SECOND * 3);
     let mut restored = bare(0, 50, sim.now, 2000);
-    let entered = Membership { remembered: snapshot, ..membership(0, certify(&ca(1), said(0)), &[]) };
+    let entered = MembershipConfig { remembered: snapshot, ..membership(0, certify(&ca(1), said(0)), &[]) };
     restored.set_membership(entered, sim.now).expect("valid");
     sim.nodes[0].gossip = restored;
     sim.run_until(SECOND * 15, |sim| sim.nodes[0].gossip.has_caught_up());

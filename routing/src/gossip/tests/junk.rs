@@ -10,7 +10,7 @@ use overlay_wire::relay::{StreamId, hello};
 
 use super::certified::{SECOND, all_know_all, ca, cluster};
 use super::sim::{Sim, address, key, own_host};
-use crate::gossip::{GossipEvent, OwnHost, PresenceCheck, Witness, cluster_id};
+use crate::gossip::{GossipEvent, OwnHost, PresenceCheck, PresenceTarget, cluster_id};
 use crate::membership::{Joiner, Token};
 
 const ISSUER: usize = 0;
@@ -122,7 +122,7 @@ fn join_reaches_the_issuer_during_a_flood_and_an_unmarked_one_after_it() {
 #[test]
 fn presence_question_is_answered_during_a_flood() {
     let mut sim = settled();
-    let target = Witness { identity: key(ISSUER).public(), endpoints: vec![address(ISSUER)] };
+    let target = PresenceTarget { identity: key(ISSUER).public(), endpoints: vec![address(ISSUER)] };
     let check = PresenceCheck::new(&key(MEMBER), cluster_id("prod"), 0, &[target], [1; 32]);
     flood(&mut sim, ISSUER, &junk_introduce());
     assert_eq!(answers(&mut sim, address(9), &check.datagrams()[0].1).len(), 1);

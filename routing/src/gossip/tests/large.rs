@@ -8,7 +8,7 @@ use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 
 use super::sim::{Sim, address, key, member, own_host, prefix};
-use crate::gossip::offers::Offers;
+use crate::gossip::offers::OfferBackoff;
 use crate::gossip::peer::Peer;
 use crate::gossip::{Gossip, GossipConfig, MemberState, Transmit};
 
@@ -160,7 +160,7 @@ fn record_that_others_push_too_needs_fewer_pushes() {
 
 #[test]
 fn offers_remembered_for_a_member_are_bounded() {
-    let (mut offers, now) = (Offers::default(), Sim::new(0, 57).now);
+    let (mut offers, now) = (OfferBackoff::default(), Sim::new(0, 57).now);
     let entry = |n: u32| overlay_wire::gossip::message::VersionEntry {
         key: RecordKey { owner: HostId([(n >> 8) as u8; 16]), kind: RecordKind(9), shard: n as u16 },
         version: 1,

@@ -10,7 +10,9 @@ use overlay_wire::gossip::envelope::Envelope;
 
 use super::certified::{all_know_all, bare, ca, certify, cluster, membership, said};
 use super::sim::{Nat, NatKind, Sim, address, member, own_host};
-use crate::gossip::{DataPath, Gossip, GossipEvent, MemberState, Membership, OwnHost, ReflexiveUse, StaticMember};
+use crate::gossip::{
+    DataPath, Gossip, GossipEvent, MemberState, MembershipConfig, OwnHost, ReflexiveUse, StaticMember,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -266,7 +268,7 @@ fn addresses_of_an_earlier_run_are_tried_last() {
     };
     let mut earlier = bare(1, 2, now, 500);
     let old = publish(&mut earlier, 100);
-    let kept = Membership { remembered: earlier.records_to_save(), ..Membership::default() };
+    let kept = MembershipConfig { remembered: earlier.records_to_save(), ..MembershipConfig::default() };
     sim.nodes[0].gossip.set_membership(kept, now).expect("valid");
     let candidates = |sim: &Sim| sim.nodes[0].gossip.member(second).expect("a member").candidates;
     assert_eq!(candidates(&sim), [vec![address(1)], old.clone()].concat());
@@ -297,7 +299,7 @@ fn addresses_of_the_time_of_joining_give_way_to_those_kept_since() {
 fn restarted_host_looks_for_members_where_they_were() {
     let mut sim = cluster(3, 43);
     sim.run_until(SECOND * 10, all_know_all);
-    let kept = Membership {
+    let kept = MembershipConfig {
         remembered: sim.nodes[2].gossip.records_to_save(),
         ..membership(2, certify(&ca(1), said(2)), &[])
     };
@@ -677,7 +679,7 @@ fn hosts_that_all_moved_while_they_were_down_meet_where_the_command_line_says() 
         let own = OwnHost { endpoints: vec![address(index + 100)], ..own_host(index) };
         let mut again = bare(index, index as u8 + 50, sim.now, 2000);
         let remembered = node.gossip.records_to_save();
-        let kept = Membership { remembered, ..membership(index, certify(&ca(1), said(index)), &[]) };
+        let kept = MembershipConfig { remembered, ..membership(index, certify(&ca(1), said(index)), &[]) };
         again.set_membership(kept, sim.now).expect("valid");
         again.set_own_host(own, sim.now).expect("a valid record");
         moved.push(again, address(index + 100));

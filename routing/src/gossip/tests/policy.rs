@@ -6,7 +6,7 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade};
 use super::certified::{NOW, SECOND, issuer, revoke};
 use super::definitions::{cluster, join};
 use super::sim::{Sim, own_host};
-use crate::definitions::{Edit, Editor, Replica};
+use crate::definitions::{DefinitionEdit, DefinitionEditor, DefinitionReplica};
 use crate::gossip::GossipEvent;
 use crate::gossip::policy::older_releases::complete_policy;
 use crate::policy::{PolicyTracker, stored};
@@ -19,7 +19,7 @@ fn document(port: u16) -> String {
 fn apply(sim: &mut Sim, node: usize, port: u16) {
     let gossip = &mut sim.nodes[node].gossip;
     let base = gossip.definitions().current(&stored::key()).map(|entry| entry.id());
-    let edit = Edit::Write { key: stored::key(), base, content: stored::content(&document(port)) };
+    let edit = DefinitionEdit::Write { key: stored::key(), base, content: stored::content(&document(port)) };
 
     let entries = gossip.sign_edits(vec![edit], NOW * 1000).unwrap();
     gossip.commit_definitions(entries, sim.now);
@@ -36,8 +36,8 @@ fn author_that_forgot_a_revision_converges_on_the_greater_hash() {
         let mut sim = cluster(3);
         apply(&mut sim, 0, ports[0]);
         sim.partition(&[0], &[1, 2]);
-        sim.nodes[0].gossip.replication.replica = Replica::default();
-        sim.nodes[0].gossip.replication.editor = Editor::default();
+        sim.nodes[0].gossip.replication.replica = DefinitionReplica::default();
+        sim.nodes[0].gossip.replication.editor = DefinitionEditor::default();
         sim.run_for(SECOND);
         apply(&mut sim, 0, ports[1]);
         sim.cut.clear();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::sim::{Sim, address, key};
-use crate::gossip::{Presence, PresenceCheck, Witness};
+use crate::gossip::{PresenceCheck, PresenceReport, PresenceTarget};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -14,9 +14,9 @@ fn cluster() -> Sim {
 }
 
 /// Asks one host from a new address, with the key of `requester`.
-fn ask(sim: &mut Sim, requester: usize, asked: usize) -> Presence {
+fn ask(sim: &mut Sim, requester: usize, asked: usize) -> PresenceReport {
     let copy = address(9);
-    let target = Witness { identity: key(asked).public(), endpoints: vec![address(asked)] };
+    let target = PresenceTarget { identity: key(asked).public(), endpoints: vec![address(asked)] };
     let mut check = PresenceCheck::new(&key(requester), sim.nodes[0].gossip.local.cluster, 0, &[target], [1; 32]);
     sim.sent.clear();
     for (to, datagram) in check.datagrams() {
@@ -47,7 +47,7 @@ fn belief_of_a_member_is_no_proof_and_a_stranger_gets_no_answer() {
 
     assert_eq!(
         ask(&mut sim, 1, 0),
-        Presence { running_at: None, is_answered: true, is_believed_up: true, newest_epoch }
+        PresenceReport { running_at: None, is_answered: true, is_believed_up: true, newest_epoch }
     );
-    assert_eq!(ask(&mut sim, 5, 0), Presence::default());
+    assert_eq!(ask(&mut sim, 5, 0), PresenceReport::default());
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::sim::{Sim, member};
 use crate::gossip::peer::Peer;
-use crate::gossip::view::Authority;
+use crate::gossip::view::MemberAuthority;
 use crate::gossip::{GossipEvent, MemberState};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ fn lost_probe_is_repeated_before_anybody_else_is_asked() {
 fn probe_is_repeated_after_one_and_a_half_round_trips_or_not_at_all() {
     let now = Instant::now();
     let repetition = |rtt: Option<u64>| {
-        let mut peer = Peer::new(member(0), Authority::Static, now, now);
+        let mut peer = Peer::new(member(0), MemberAuthority::Static, now, now);
         rtt.into_iter().for_each(|rtt| peer.measure(Duration::from_millis(rtt)));
         peer.probe_repetition().map(|pause| pause.as_millis())
     };

@@ -13,7 +13,7 @@ use super::certified::{
 use super::sim::{Nat, NatKind, Sim, address, key, prefix};
 use super::trust::{publish, restart, revocation, statement, trusted};
 use crate::gossip::store::encode_records;
-use crate::gossip::{GossipEvent, Introduction, MemberState, Membership, cluster_id};
+use crate::gossip::{GossipEvent, MemberIntroduction, MemberState, MembershipConfig, cluster_id};
 use crate::membership::{Issuer, IssuerConfig, RecoveryError, RecoveryKey, RecoveryPlan};
 
 /// The time of the theft.
@@ -69,8 +69,10 @@ fn recover(sim: &mut Sim, at: usize, key: &RecoveryKey) -> Issuer {
     gossip.publish_authority(issuer.authority_records().expect("they fit"), now);
     gossip.set_certificate(certificate_of(plan.own.as_ref().expect("it is certified")), now).expect("trusted now");
     gossip.set_issuer(true);
-    let introduction =
-        |member| Introduction { certificate: certificate_of(member), endpoints: member.contact.endpoints.clone() };
+    let introduction = |member| MemberIntroduction {
+        certificate: certificate_of(member),
+        endpoints: member.contact.endpoints.clone(),
+    };
     gossip.introduce_all(plan.kept.iter().map(introduction).collect(), now);
     issuer
 }
@@ -315,7 +317,7 @@ fn damaged_decisions_are_refused() {
     let mut remembered = before.records_to_save();
     remembered.iter_mut().filter(|record| record.key.kind == RecordKind::DECISIONS).for_each(|it| it.body.truncate(9));
 
-    let saved = Membership { trusted: before.trusted().to_vec(), remembered, ..Membership::default() };
+    let saved = MembershipConfig { trusted: before.trusted().to_vec(), remembered, ..MembershipConfig::default() };
     let error = bare(1, 50, sim.now, 9000).set_membership(saved, sim.now).expect_err("revocations would be lost");
     assert!(error.to_string().contains("retired keys and revocations"), "{error}");
 }
@@ -356,7 +358,7 @@ fn flood_of_admissions_and_changes_pushes_no_rightful_member_out_of_the_history(
     let now = sim.now;
     for batch in 0..20 {
         let hosts: Vec<usize> = (100 + batch * 60..160 + batch * 60).collect();
-        let introduction = |host: &usize| Introduction {
+        let introduction = |host: &usize| MemberIntroduction {
             certificate: certify(&ca(1), Certificate { identity: *key(*host).public().as_bytes(), ..said(9) }),
             endpoints: Vec::new(),
         };

@@ -15,7 +15,7 @@ use super::sim::{Sim, address, key, member, own_host, prefix};
 use crate::gossip::box_keys::OVERLAP;
 use crate::gossip::replacement::SETTLE;
 use crate::gossip::{Gossip, GossipConfig, GossipEvent, MemberState, OwnHost, SavedGossip, SentRecords, cluster_id};
-use crate::peering::{Choice, Negotiation, PlainRules, Underlay};
+use crate::peering::{EncapsulationChoice, PlainNegotiation, PlainRules, UnderlayInfo};
 use crate::relay::RelayTable;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -71,7 +71,7 @@ fn assert_undisturbed(sim: &Sim) {
 /// The tables of a host's workers towards one member.
 #[derive(Clone)]
 struct Snapshot {
-    choice: Choice,
+    choice: EncapsulationChoice,
     gre: (u32, Option<u32>),
     relay_header: Option<RelayHeader>,
     relays: RelayTable,
@@ -81,9 +81,9 @@ struct Snapshot {
 fn snapshot(sim: &mut Sim, at: usize, towards: HostId) -> Snapshot {
     let gossip = &mut sim.nodes[at].gossip;
     let trusted = [prefix("192.0.2.0/24")];
-    let rules = PlainRules::new(Underlay { trusted: &trusted, has_kernel_tunnels: false }, []);
+    let rules = PlainRules::new(UnderlayInfo { trusted: &trusted, has_kernel_tunnels: false }, []);
     let view = gossip.member(towards).unwrap();
-    let choice = rules.choose(&Negotiation::with_member(&view, Encapsulation::Gre, Some(address(at).ip()), None));
+    let choice = rules.choose(&PlainNegotiation::with_member(&view, Encapsulation::Gre, Some(address(at).ip()), None));
     gossip.set_plain_status(towards, choice.status, sim.now);
     Snapshot {
         choice,

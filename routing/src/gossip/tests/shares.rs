@@ -8,7 +8,7 @@ use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind, RouteAnnounce
 
 use super::sim::{Sim, address, key, member, prefix};
 use crate::gossip::{Gossip, GossipEvent, MemberState, Transmit, cluster_id};
-use crate::ownership::Owner;
+use crate::ownership::PrefixOwner;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -76,7 +76,7 @@ fn routes_count_from_the_one_record_in_which_hosts_write_them() {
         sim.nodes[0].gossip.accept_record(record, now);
     }
     sim.run_for(SECOND);
-    let (owner, rib) = (Owner::Member(sim.id(1)), sim.nodes[0].gossip.rib());
+    let (owner, rib) = (PrefixOwner::Member(sim.id(1)), sim.nodes[0].gossip.rib());
     assert_eq!(rib.claims().iter().filter(|claim| claim.owner == owner).count(), 1 + 46);
 }
 

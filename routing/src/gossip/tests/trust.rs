@@ -8,7 +8,7 @@ use super::certified::{
     set_time,
 };
 use super::sim::{Sim, key};
-use crate::gossip::{ExpiredMembers, Gossip, GossipEvent, Membership, cluster_id};
+use crate::gossip::{ExpiredMembers, Gossip, GossipEvent, MembershipConfig, cluster_id};
 use crate::membership::{Issuer, ca_id};
 
 /// A statement of the key `by`.
@@ -39,12 +39,12 @@ pub(super) fn trusted(gossip: &Gossip) -> Vec<u8> {
 /// Starts a host again from what its daemon would have saved.
 pub(super) fn restart(sim: &mut Sim, index: usize) {
     let before = &sim.nodes[index].gossip;
-    let saved = Membership {
+    let saved = MembershipConfig {
         unix_now: before.trust.unix_now(sim.now).expect("the clock is set"),
         trusted: before.trusted().to_vec(),
         certificate: before.certificate().cloned(),
         remembered: before.records_to_save(),
-        ..Membership::default()
+        ..MembershipConfig::default()
     };
     let epoch = before.boot_epoch() + 1000;
     let mut gossip = bare(index, (epoch / 1000) as u8 * 16 + index as u8, sim.now, epoch);
@@ -65,7 +65,7 @@ fn trusted_after(pinned: &[u8], statements: &[Record]) -> Vec<u8> {
         let mut sim = Sim::new(0, 1);
         let mut gossip = bare(1, 1, sim.now, 1000);
         let trusted_keys = pinned.iter().map(|key| ca(*key).public()).collect();
-        let joined = Membership { trusted: trusted_keys, ..membership(1, certify(&ca(1), said(1)), &[]) };
+        let joined = MembershipConfig { trusted: trusted_keys, ..membership(1, certify(&ca(1), said(1)), &[]) };
         gossip.set_membership(joined, sim.now).expect("valid");
         sim.push(bare(0, 2, sim.now, 1000), super::sim::address(0));
         sim.push(gossip, super::sim::address(1));
@@ -125,7 +125,7 @@ fn finished_rotation_ends_rivals_however_they_were_named() {
 fn retired_key_leads_no_sleeper_astray_through_a_later_member() {
     let mut sim = Sim::new(0, 1);
     let mut gossip = bare(0, 1, sim.now, 1000);
-    let joined = Membership { trusted: vec![ca(2).public()], ..membership(0, certify(&ca(2), said(0)), &[]) };
+    let joined = MembershipConfig { trusted: vec![ca(2).public()], ..membership(0, certify(&ca(2), said(0)), &[]) };
     gossip.set_membership(joined, sim.now).expect("valid");
     sim.push(gossip, super::sim::address(0));
 

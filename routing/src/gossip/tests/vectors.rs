@@ -17,7 +17,7 @@ use overlay_wire::{Encapsulation, Mtu};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::sim::prefix;
-use crate::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_bytes, key_proof, seal};
+use crate::crypto::{AckTranscript, ChannelDirection, IntroduceKeys, introduce_signed_bytes, key_proof, seal};
 use crate::gossip::cluster_id;
 use crate::gossip::store::record_hash;
 use crate::identity::IdentityKey;
@@ -75,14 +75,14 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
     vectors.push(("A ROUTES record", encoded(&routes)));
 
     let shared = a_box.diffie_hellman(&b_box_public);
-    let out = Direction {
+    let out = ChannelDirection {
         cluster: &cluster,
         from: a.host_id(),
         to: b.host_id(),
         from_box: a_box_public.to_bytes(),
         to_box: b_box_public.to_bytes(),
     };
-    let back = Direction { from: out.to, to: out.from, from_box: out.to_box, to_box: out.from_box, ..out };
+    let back = ChannelDirection { from: out.to, to: out.from, from_box: out.to_box, to_box: out.from_box, ..out };
     let lower = if a.host_id() < b.host_id() { out } else { back };
     vectors.push(("A to B seal key", out.seal_key(&shared).to_vec()));
     vectors.push(("A to B tag", out.tag(&shared).to_vec()));

@@ -11,8 +11,8 @@ use overlay_wire::gossip::record::MAX_BODY_BYTES;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::{AuthorityBody, SerialRanges};
 
-use super::history::History;
-use super::lineage::Lineage;
+use super::history::MembershipHistory;
+use super::lineage::KeyLineage;
 use super::recovery_pin::RecoveryPin;
 use crate::lists::{list, put_list};
 
@@ -21,17 +21,17 @@ const MAX_REVOKED: usize = 100_000;
 const MAX_REMOVAL_RECORDS: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Decisions {
-    pub(super) lineage: Lineage,
+pub(super) struct TrustDecisions {
+    pub(super) lineage: KeyLineage,
     pub(super) revoked: BTreeSet<HostId>,
     /// The short-lived hosts that were removed.
     pub(super) removed: SerialRanges,
     pub(super) recovery: RecoveryPin,
     /// Kept once a recovery key is pinned.
-    pub(super) history: Option<History>,
+    pub(super) history: Option<MembershipHistory>,
 }
 
-impl Decisions {
+impl TrustDecisions {
     /// Whether a statement revokes or removes hosts, and there is space to remember that.
     pub(super) fn has_space_for(&self, body: &AuthorityBody) -> bool {
         match body {
@@ -88,7 +88,7 @@ impl Decisions {
 
     /// Later releases may append more.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let lineage = Lineage::decode(reader)?;
+        let lineage = KeyLineage::decode(reader)?;
         let revoked = list(reader, |reader| reader.host_id("revoked host"))?.into_iter().collect();
         let mut removed = SerialRanges::default();
         for ranges in list(reader, SerialRanges::decode)? {
@@ -96,7 +96,7 @@ impl Decisions {
         }
         let recovery = RecoveryPin::decode(reader)?;
         // Members shape the history, so a fault in it must not stop this host. It then begins again.
-        let history = list(reader, History::decode).ok().and_then(|mut histories| histories.pop());
+        let history = list(reader, MembershipHistory::decode).ok().and_then(|mut histories| histories.pop());
         Ok(Self { lineage, revoked, removed, recovery, history })
     }
 }

@@ -18,7 +18,7 @@ const MAX_CHANGES_PER_HOST: usize = 16;
 const MAX_FORMER_MEMBERS: usize = MAX_MEMBERS;
 const DAY_SECS: u64 = 86_400;
 
-pub(in crate::gossip) struct History {
+pub(in crate::gossip) struct MembershipHistory {
     /// Unix seconds, like all times here.
     began: u64,
     hosts: BTreeMap<HostId, HostHistory>,
@@ -27,18 +27,18 @@ pub(in crate::gossip) struct History {
 #[derive(Default)]
 struct HostHistory {
     /// Oldest first, and never empty.
-    changes: Vec<Change>,
+    changes: Vec<HistoryEntry>,
     /// Set while the host is not a member.
     last_contact: Option<LastContact>,
 }
 
-struct Change {
+struct HistoryEntry {
     at: u64,
     /// The host's certificate until then; `None` if it was not a member.
     before: Option<SignedCertificate>,
 }
 
-impl History {
+impl MembershipHistory {
     pub(super) fn new(began: u64) -> Self {
         Self { began, hosts: BTreeMap::new() }
     }
@@ -131,7 +131,7 @@ impl History {
         let hosts = list(reader, |reader| {
             let host = reader.host_id("host")?;
             let changes = list(reader, |reader| {
-                Ok(Change { at: reader.u64("time")?, before: list(reader, certificate)?.pop() })
+                Ok(HistoryEntry { at: reader.u64("time")?, before: list(reader, certificate)?.pop() })
             })?;
             let mut contacts = list(reader, |reader| {
                 let endpoints = list(reader, |reader| reader.socket_addr("endpoint"))?;
@@ -150,7 +150,7 @@ impl History {
         let past = self.hosts.entry(host).or_default();
         // The clock may have gone back.
         let at = at.max(self.began).max(past.last_change());
-        past.changes.push(Change { at, before });
+        past.changes.push(HistoryEntry { at, before });
 
         let lasted = |index: &usize| past.changes[*index].at - past.changes[index - 1].at;
         if past.changes.len() > MAX_CHANGES_PER_HOST

@@ -27,24 +27,24 @@ const MAX_RETIRED: usize = 256;
 const MAX_STATEMENTS_PER_KEY: usize = 8;
 
 #[derive(Default)]
-pub(super) struct Lineage {
+pub(super) struct KeyLineage {
     /// Sorted by id.
     trusted: Vec<IdentityPublic>,
     /// The keys that this host has trusted before.
     retired: BTreeSet<CaId>,
     /// In the order in which they were accepted, so a key is named before it speaks.
-    statements: Vec<Statement>,
+    statements: Vec<KeyStatement>,
 }
 
 /// A key's statement about its successor and predecessors.
-struct Statement {
+struct KeyStatement {
     record: Record,
     key: IdentityPublic,
     successor: Option<IdentityPublic>,
     retires: Vec<CaId>,
 }
 
-impl Statement {
+impl KeyStatement {
     /// Does not verify the signature.
     fn parse(record: Record) -> Option<Self> {
         let Ok(AuthorityBody::Keys { key, successor, retired }) = AuthorityBody::decode(&record.body) else {
@@ -60,7 +60,7 @@ impl Statement {
     }
 }
 
-impl Lineage {
+impl KeyLineage {
     pub(super) fn trusted(&self) -> &[IdentityPublic] {
         &self.trusted
     }
@@ -109,9 +109,9 @@ impl Lineage {
 
     /// Accepts a statement if it is new and its key may make it. Returns whether it was accepted.
     pub(super) fn handle_statement(&mut self, record: Record, cluster: &[u8; 32]) -> bool {
-        let Some(statement) = Statement::parse(record) else { return false };
+        let Some(statement) = KeyStatement::parse(record) else { return false };
         let of_key = || self.statements.iter().filter(|held| held.signer() == statement.signer());
-        let is_repeated = |held: &Statement| held.record.body == statement.record.body;
+        let is_repeated = |held: &KeyStatement| held.record.body == statement.record.body;
         let is_new = match of_key().find(|held| is_repeated(held)) {
             Some(held) => held.record.version < statement.record.version,
             None => of_key().count() < MAX_STATEMENTS_PER_KEY,
@@ -167,7 +167,7 @@ impl Lineage {
             IdentityPublic::from_bytes(&reader.array(field)?).map_err(|_| DecodeError::Value { field })
         })?;
         let retired = list(reader, |reader| reader.array(field).map(CaId))?;
-        let statements = list(reader, Record::decode)?.into_iter().filter_map(Statement::parse).collect();
+        let statements = list(reader, Record::decode)?.into_iter().filter_map(KeyStatement::parse).collect();
         Ok(Self { trusted, retired: retired.into_iter().collect(), statements })
     }
 
@@ -198,7 +198,7 @@ impl Lineage {
     }
 
     /// Whether a statement's key is trusted and retires a trusted ancestor. In a circle of keys, none is another's ancestor.
-    fn finishes(&self, statement: &Statement) -> bool {
+    fn finishes(&self, statement: &KeyStatement) -> bool {
         let is_ancestor = |key: IdentityPublic| {
             self.descendants(key).contains(&statement.key) && !self.descendants(statement.key).contains(&key)
         };
@@ -206,7 +206,7 @@ impl Lineage {
             && statement.retires.iter().filter_map(|id| self.key_of(*id)).any(is_ancestor)
     }
 
-    fn leads_to_trusted(&self, statement: &Statement, line: &BTreeSet<CaId>) -> bool {
+    fn leads_to_trusted(&self, statement: &KeyStatement, line: &BTreeSet<CaId>) -> bool {
         let is_on_line = |next: IdentityPublic| next != statement.key && line.contains(&ca_id(&next));
         line.contains(&statement.signer()) && statement.successor.is_some_and(is_on_line)
     }

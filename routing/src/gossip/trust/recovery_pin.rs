@@ -7,7 +7,7 @@ use overlay_wire::codec::{DecodeError, Reader};
 use overlay_wire::gossip::Record;
 use overlay_wire::membership::{AuthorityBody, CaId};
 
-use super::lineage::Lineage;
+use super::lineage::KeyLineage;
 use crate::identity::IdentityPublic;
 use crate::lists::{list, put_list};
 use crate::membership::{ca_id, is_signed_by};
@@ -50,7 +50,7 @@ impl RecoveryPin {
     /// Pins the key of an announcement, unless that would change whom this host trusts.
     ///
     /// A thief could announce the owner's recovery. This host would then show the owner's key, and still trust the thief's.
-    pub(super) fn pin_first(&mut self, announced: Vec<Record>, cluster: &[u8; 32], lineage: &Lineage) {
+    pub(super) fn pin_first(&mut self, announced: Vec<Record>, cluster: &[u8; 32], lineage: &KeyLineage) {
         let mut candidate = Self { key: announced.first().map(|first| CaId(first.key.owner.0)), ..Self::default() };
         for record in announced {
             if let Some(PinUpdate::Recovered(_)) = candidate.handle_statement(record, cluster, lineage) {
@@ -69,7 +69,7 @@ impl RecoveryPin {
         &mut self,
         record: Record,
         cluster: &[u8; 32],
-        lineage: &Lineage,
+        lineage: &KeyLineage,
     ) -> Option<PinUpdate> {
         if self.key?.as_owner() != record.key.owner {
             return None;

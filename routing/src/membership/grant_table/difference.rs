@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use overlay_wire::membership::Regrant;
 
-use crate::definitions::Entry;
+use crate::definitions::DefinitionEntry;
 
 /// The time that an author has to put a version into the certificate. Certificates are dated in seconds, so until then one from just
 /// before the version could pass for a later change.
@@ -19,7 +19,7 @@ pub struct GrantDifference {
     /// The change that makes the certificate agree.
     pub request: Regrant,
     /// The version in the store.
-    pub version: Arc<Entry>,
+    pub version: Arc<DefinitionEntry>,
     /// The time at which the version was written or its trial lapsed, in Unix milliseconds.
     pub in_force_since_ms: u64,
     /// The time at which the certificate was signed, in Unix seconds.
@@ -39,7 +39,7 @@ pub enum CertificateSigner {
 
 /// The way to end a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Remedy {
+pub enum GrantRemedy {
     /// Have an issuer carry out [`GrantDifference::request`].
     Reissue,
     /// Store what the certificate says.
@@ -51,16 +51,16 @@ pub enum Remedy {
 impl GrantDifference {
     /// Returns the way to end it. Hold the write lock, so that the store has the versions of all reachable members.
     #[must_use]
-    pub fn remedy(&self, signer: CertificateSigner, now_ms: u64) -> Remedy {
+    pub fn remedy(&self, signer: CertificateSigner, now_ms: u64) -> GrantRemedy {
         if self.signed_at < self.in_force_since_ms / 1000 {
-            return Remedy::Reissue;
+            return GrantRemedy::Reissue;
         }
 
         let has_settled = now_ms >= self.in_force_since_ms.saturating_add(SETTLING_MS);
         match signer {
-            CertificateSigner::Consulted => Remedy::Reissue,
-            CertificateSigner::OlderRelease if has_settled => Remedy::Record,
-            CertificateSigner::OlderRelease | CertificateSigner::Unreachable => Remedy::Wait,
+            CertificateSigner::Consulted => GrantRemedy::Reissue,
+            CertificateSigner::OlderRelease if has_settled => GrantRemedy::Record,
+            CertificateSigner::OlderRelease | CertificateSigner::Unreachable => GrantRemedy::Wait,
         }
     }
 }

@@ -8,14 +8,14 @@ use overlay_wire::membership::{Certificate, GrantAction};
 use overlay_wire::{HostId, Prefix};
 
 use super::{GrantName, GrantTable, MemberGrants, widest};
-use crate::definitions::Edit;
-use crate::membership::grants::{GrantRefusal, Taken, check_network, grants_after};
+use crate::definitions::DefinitionEdit;
+use crate::membership::grants::{GrantRefusal, TakenRanges, check_network, grants_after};
 
 /// The effect of some changes.
 #[derive(Debug, Default)]
 pub struct GrantPlan {
     /// The edits that carry them out.
-    pub edits: Vec<Edit>,
+    pub edits: Vec<DefinitionEdit>,
     /// The grants that are not given.
     pub obstacles: Vec<(GrantName, GrantObstacle)>,
     /// The grants that are new, each with all members that would hold its prefix.
@@ -130,7 +130,7 @@ fn add_grant(
     host: HostId,
     prefix: Prefix,
 ) -> Result<Vec<HostId>, GrantRefusal> {
-    let taken = Taken { overlay: Vec::new(), certificates: certificates.values().collect() };
+    let taken = TakenRanges { overlay: Vec::new(), certificates: certificates.values().collect() };
     let grants = grants_after(&certificates[&host], prefix, GrantAction::Give, &taken)?;
     certificates.entry(host).and_modify(|certificate| certificate.grants = grants);
 
@@ -139,7 +139,7 @@ fn add_grant(
 }
 
 /// Returns the edits for one member. Networks that a wider one replaces are removed, so that they do not return when it ends.
-fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, now_ms: u64) -> Vec<Edit> {
+fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, now_ms: u64) -> Vec<DefinitionEdit> {
     let granted = member.granted();
     let desired = networks_after(&granted, changes);
     let is_inside_change = |prefix: &Prefix| granted.symmetric_difference(&desired).any(|wider| wider.covers(prefix));

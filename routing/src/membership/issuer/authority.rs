@@ -8,14 +8,14 @@ use overlay_wire::membership::{AuthorityBody, CaId, Certificate, REVOKED_PER_REC
 use overlay_wire::{HostId, Prefix};
 
 use super::heard::revoked_in;
-use super::{Issuer, IssuerError, MAX_REVOKED, Pending};
+use super::{Issuer, IssuerError, MAX_REVOKED, PendingChange};
 use crate::identity::IdentityPublic;
-use crate::membership::state::State;
+use crate::membership::state::LedgerState;
 use crate::membership::{COOLDOWN_SECS, CaKey, ca_id};
 
 /// The result of [`Issuer::forget`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct ForgetOutcome {
     /// The authority records to publish.
     pub records: Vec<Record>,
     /// The subnets to be freed, and when (Unix seconds). Empty if another issuer allocated them.
@@ -27,7 +27,7 @@ impl Issuer {
     ///
     /// # Errors
     /// When the list is full.
-    pub fn revoke(&self, host: HostId) -> Result<Pending<Vec<Record>>, IssuerError> {
+    pub fn revoke(&self, host: HostId) -> Result<PendingChange<Vec<Record>>, IssuerError> {
         self.revoke_all(&[host])
     }
 
@@ -35,18 +35,18 @@ impl Issuer {
     ///
     /// # Errors
     /// When the list is full.
-    pub fn revoke_all(&self, hosts: &[HostId]) -> Result<Pending<Vec<Record>>, IssuerError> {
+    pub fn revoke_all(&self, hosts: &[HostId]) -> Result<PendingChange<Vec<Record>>, IssuerError> {
         let mut next = self.next(0);
         add_revoked(&mut next, hosts)?;
         let records = self.records(&next)?;
-        Ok(Pending { next, value: records })
+        Ok(PendingChange { next, value: records })
     }
 
     /// Revokes a host. Its subnets are freed once its certificate has expired and a cooldown has passed.
     ///
     /// # Errors
     /// When the list is full.
-    pub fn forget(&self, host: HostId, unix_now: u64) -> Result<Pending<Forgotten>, IssuerError> {
+    pub fn forget(&self, host: HostId, unix_now: u64) -> Result<PendingChange<ForgetOutcome>, IssuerError> {
         let mut next = self.next(0);
         add_revoked(&mut next, &[host])?;
         // Another issuer may have renewed its certificate, but not beyond one validity from now.
@@ -58,7 +58,7 @@ impl Issuer {
         next.freeing.extend(freed.iter().map(|(prefix, at)| (*at, *prefix)));
         next.issued.remove(&host);
         let records = self.records(&next)?;
-        Ok(Pending { next, value: Forgotten { records, freed } })
+        Ok(PendingChange { next, value: ForgetOutcome { records, freed } })
     }
 
     /// The authority records this issuer has to publish: those that members do not hold.
@@ -109,7 +109,11 @@ impl Issuer {
     ///
     /// # Errors
     /// When a rotation is under way.
-    pub fn begin_rotation(&self, successor: &CaKey, revoked: &[HostId]) -> Result<Pending<Vec<Record>>, IssuerError> {
+    pub fn begin_rotation(
+        &self,
+        successor: &CaKey,
+        revoked: &[HostId],
+    ) -> Result<PendingChange<Vec<Record>>, IssuerError> {
         let (ca, previous) = self.keys();
         if previous.is_some() {
             return Err(IssuerError::Rotation("a rotation is under way already"));
@@ -132,7 +136,7 @@ impl Issuer {
         if let Some(statement) = records.first_mut().filter(|statement| statement.version < above_held) {
             *statement = keys_record(ca, &self.cluster(), Some(successor), &next.retired, above_held)?;
         }
-        Ok(Pending { next, value: records })
+        Ok(PendingChange { next, value: records })
     }
 
     /// The names of the hosts that finishing the rotation would cut off, because the previous authority or a competing key signed their
@@ -165,7 +169,7 @@ impl Issuer {
     ///
     /// # Errors
     /// When no rotation is under way, or the list of revoked hosts is full.
-    pub fn finish_rotation(&self, revoked: &[HostId]) -> Result<Pending<Vec<Record>>, IssuerError> {
+    pub fn finish_rotation(&self, revoked: &[HostId]) -> Result<PendingChange<Vec<Record>>, IssuerError> {
         let Some(previous) = self.keys().1 else {
             return Err(IssuerError::Rotation("no rotation is under way"));
         };
@@ -174,7 +178,7 @@ impl Issuer {
         next.previous = None;
         next.retired.insert(previous.id());
         let records = self.records(&next)?;
-        Ok(Pending { next, value: records })
+        Ok(PendingChange { next, value: records })
     }
 
     /// The authority records for a state that the members do not have yet.
@@ -183,7 +187,7 @@ impl Issuer {
     /// revoked hosts only grows, and its version is its length. If the members hold a different chunk, the version is
     /// set above theirs. Revocations by other issuers are not repeated, because members keep only 512 records per
     /// authority.
-    fn records(&self, state: &State) -> Result<Vec<Record>, IssuerError> {
+    fn records(&self, state: &LedgerState) -> Result<Vec<Record>, IssuerError> {
         let cluster = &self.cluster();
         let ca = CaKey::from_bytes(&state.ca);
         let previous = state.previous.as_ref().map(|seed| CaKey::from_bytes(seed));
@@ -247,7 +251,7 @@ fn successor_in(record: &Record) -> Option<[u8; 32]> {
     }
 }
 
-pub(super) fn add_revoked(next: &mut State, hosts: &[HostId]) -> Result<(), IssuerError> {
+pub(super) fn add_revoked(next: &mut LedgerState, hosts: &[HostId]) -> Result<(), IssuerError> {
     for host in hosts {
         if !next.revoked.contains(host) {
             next.revoked.push(*host);

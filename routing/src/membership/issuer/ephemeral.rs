@@ -8,7 +8,7 @@ use overlay_wire::membership::ephemeral::FIRST_RANGE_CHUNK;
 use overlay_wire::membership::{AuthorityBody, Certificate, Serial, SerialRanges, authority_shard};
 
 use super::{Issuer, IssuerError};
-use crate::membership::state::State;
+use crate::membership::state::LedgerState;
 
 impl Issuer {
     /// The records that remove these short-lived hosts, and that repeat earlier removals under a new key. Empty if members have it all.
@@ -67,7 +67,7 @@ impl Issuer {
     }
 
     /// Drops the removed hosts from the ledger. Returns whether that had not even given out their serials.
-    pub(super) fn follow_removals(&self, next: &mut State) -> bool {
+    pub(super) fn follow_removals(&self, next: &mut LedgerState) -> bool {
         let removed = removed_by(&self.heard.authority);
         let gone = next.issued.iter().filter(|(_, signed)| removed.removes(&signed.certificate));
         for host in gone.map(|(host, _)| *host).collect::<Vec<_>>() {

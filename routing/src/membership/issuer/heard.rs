@@ -10,9 +10,9 @@ use overlay_wire::membership::issuer::MAX_FREE_BLOCKS;
 use overlay_wire::membership::{AuthorityBody, CaId, IssuerBody, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
-use super::{Issuer, MAX_ISSUED, MAX_REVOKED, Pending};
+use super::{Issuer, MAX_ISSUED, MAX_REVOKED, PendingChange};
 use crate::membership::ca::is_older;
-use crate::membership::state::State;
+use crate::membership::state::LedgerState;
 
 /// The cluster state that an issuer must take into account. Gossip has verified all of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct ClusterState {
 
 /// The findings from comparing the ledger with the members' state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Noticed {
+pub struct LedgerFindings {
     /// The ledger was rolled back, so its token entries can no longer be trusted.
     pub is_behind: bool,
     /// The number of tokens withdrawn as a result.
@@ -82,14 +82,14 @@ impl Issuer {
 
     /// The change that brings the ledger up to date with the members; `None` if it already is.
     #[must_use]
-    pub fn catch_up(&self) -> Option<Pending<Noticed>> {
+    pub fn catch_up(&self) -> Option<PendingChange<LedgerFindings>> {
         let (mut next, value) = self.followed(0);
         next.generation = self.state.generation;
         if next == self.state && !value.is_behind {
             return None;
         }
         next.generation += 1;
-        Some(Pending { next, value })
+        Some(PendingChange { next, value })
     }
 
     /// The ISSUER record to publish, and its version.
@@ -134,7 +134,7 @@ impl Issuer {
     }
 
     /// Copies the state, merges in what the members hold, and frees the subnets that are due.
-    pub(super) fn followed(&self, unix_now: u64) -> (Box<State>, Noticed) {
+    pub(super) fn followed(&self, unix_now: u64) -> (Box<LedgerState>, LedgerFindings) {
         let mut next = self.state.clone();
         let slice = &mut next.slice;
         next.freeing.retain(|(at, prefix)| {
@@ -153,12 +153,12 @@ impl Issuer {
             entry.is_revoked = true;
             withdrawn += 1;
         }
-        (next, Noticed { is_behind, withdrawn })
+        (next, LedgerFindings { is_behind, withdrawn })
     }
 
     /// Marks the subnets and serials of valid certificates as used. Returns whether this issuer signed any that its
     /// ledger lacks.
-    fn follow_certificates(&self, next: &mut State) -> bool {
+    fn follow_certificates(&self, next: &mut LedgerState) -> bool {
         let mut is_unknown = false;
         let slot = u16::from(next.slots.0);
         for (host, signed) in &self.heard.certificates {
@@ -191,7 +191,7 @@ impl Issuer {
     }
 
     /// Keeps hosts revoked that were revoked in this issuer's name. Returns whether its ledger lacked any.
-    fn follow_revocations(&self, next: &mut State) -> bool {
+    fn follow_revocations(&self, next: &mut LedgerState) -> bool {
         let mut is_unknown = false;
         let own = self.heard.records_of(self.ca()).filter(|record| is_of_slot(record, next.slots.0));
         for host in own.flat_map(revoked_in).collect::<Vec<_>>() {
@@ -205,7 +205,7 @@ impl Issuer {
 
     /// Runs an operation on a state whose slice excludes other issuers' free blocks. If two issuers have overlapping
     /// blocks, both pick the same winner: the one with the smaller block, or else the one with the lower id.
-    pub(super) fn beside_others<T>(&self, next: &mut State, act: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn beside_others<T>(&self, next: &mut LedgerState, act: impl FnOnce(&mut LedgerState) -> T) -> T {
         let of_others = self.heard.issuers.iter().filter(|(_, body)| body.ca == self.ca());
         let blocks = of_others.flat_map(|(host, body)| body.free.iter().map(|block| (*host, *block)));
         let is_theirs = |(host, block): &(HostId, Prefix)| {

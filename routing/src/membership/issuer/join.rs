@@ -12,13 +12,13 @@ use overlay_wire::membership::{
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
 
-use super::{Issuer, IssuerError, Pending, is_host_name, nodes};
+use super::{Issuer, IssuerError, PendingChange, is_host_name, nodes};
 use crate::cluster::MAX_MEMBERS;
-use crate::crypto::Sealed;
+use crate::crypto::SealedPayload;
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::membership::ca::ca_id;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
-use crate::membership::state::{Entry, TokenRequest};
+use crate::membership::state::{TokenEntry, TokenRequest};
 use crate::membership::token::secret_digest;
 
 /// The inputs to [`Issuer::handle_join`] apart from the datagram.
@@ -70,7 +70,7 @@ pub enum JoinDecision {
     /// Save the state, commit, and send the resulting datagram.
     Admit {
         /// Gives the datagram with the certificate.
-        pending: Pending<Vec<u8>>,
+        pending: PendingChange<Vec<u8>>,
         /// The datagram to send if the state could not be saved.
         if_not_stored: Vec<u8>,
         /// The admitted host's certificate.
@@ -79,7 +79,7 @@ pub enum JoinDecision {
 }
 
 /// A JOIN whose sender proved the secret and its identity.
-struct Opened<'a> {
+struct OpenedJoin<'a> {
     keys: JoinKeys,
     transcript: JoinTranscript<'a>,
     identity: IdentityPublic,
@@ -113,7 +113,7 @@ impl Issuer {
         let Some(entry) = self.state().tokens.get(&id) else {
             return JoinDecision::Silent(JoinSilence::UnknownToken);
         };
-        let sealed = Sealed { header, nonce, ciphertext };
+        let sealed = SealedPayload { header, nonce, ciphertext };
         let Some(opened) = open(id, entry, ephemeral, &sealed, context.identity) else {
             return JoinDecision::Silent(JoinSilence::Unauthenticated);
         };
@@ -186,7 +186,7 @@ impl Issuer {
         let fallback = self.sealed(&opened, &JoinAnswer::Refused(JoinRefusal::Unavailable), context);
         match (datagram, fallback) {
             (Some(datagram), Some(if_not_stored)) => JoinDecision::Admit {
-                pending: Pending { next, value: datagram },
+                pending: PendingChange { next, value: datagram },
                 if_not_stored,
                 certificate: Box::new(certificate),
             },
@@ -224,7 +224,7 @@ impl Issuer {
 
     fn admission(
         &self,
-        entry: &Entry,
+        entry: &TokenEntry,
         certificate: &SignedCertificate,
         context: &JoinContext<'_>,
     ) -> Option<JoinAnswer> {
@@ -240,7 +240,7 @@ impl Issuer {
         })))
     }
 
-    fn sealed(&self, opened: &Opened<'_>, answer: &JoinAnswer, context: &JoinContext<'_>) -> Option<Vec<u8>> {
+    fn sealed(&self, opened: &OpenedJoin<'_>, answer: &JoinAnswer, context: &JoinContext<'_>) -> Option<Vec<u8>> {
         let content = answer.encode().ok()?;
         let host = opened.identity.host_id();
         Some(opened.keys.seal_answer(&opened.transcript, host, &context.nonce, &content))
@@ -257,11 +257,11 @@ pub fn distinct_name(name: &str, host: HostId) -> String {
 
 fn open<'a>(
     token: TokenId,
-    entry: &'a Entry,
+    entry: &'a TokenEntry,
     ephemeral: [u8; 32],
-    sealed: &Sealed<'_>,
+    sealed: &SealedPayload<'_>,
     issuer: &IdentityKey,
-) -> Option<Opened<'a>> {
+) -> Option<OpenedJoin<'a>> {
     let keys = JoinKeys::new(&issuer.to_x25519(), &PublicKey::from(ephemeral))?;
     let transcript = JoinTranscript {
         ca: entry.ca,
@@ -279,5 +279,5 @@ fn open<'a>(
     }
     let identity = IdentityPublic::from_bytes(&content.identity).ok()?;
     identity.verify(&join_signed_bytes(&transcript, &content.unsigned_bytes()), &content.signature).ok()?;
-    Some(Opened { keys, transcript, identity, name: content.name })
+    Some(OpenedJoin { keys, transcript, identity, name: content.name })
 }

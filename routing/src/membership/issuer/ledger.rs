@@ -7,7 +7,7 @@ use overlay_wire::membership::{Serial, SignedCertificate};
 
 use super::IssuerError;
 use crate::membership::BACKDATE_SECS;
-use crate::membership::state::{Entry, State};
+use crate::membership::state::{LedgerState, TokenEntry};
 
 /// The most tokens in a ledger.
 const MAX_TOKENS: usize = 1024;
@@ -18,14 +18,14 @@ const ANSWER_KEPT_SECS: u64 = 3600;
 
 /// Why a token can no longer admit hosts. Earlier variants are evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum End {
+enum EvictionReason {
     Expired,
     Withdrawn,
     UsedUp,
 }
 
 /// Makes room for one more token.
-pub(super) fn make_space(next: &mut State, unix_now: u64) -> Result<(), IssuerError> {
+pub(super) fn make_space(next: &mut LedgerState, unix_now: u64) -> Result<(), IssuerError> {
     next.tokens.retain(|_, entry| entry.expires.saturating_add(EXPIRED_KEPT_SECS) > unix_now);
     if next.tokens.len() < MAX_TOKENS {
         return Ok(());
@@ -41,13 +41,17 @@ pub(super) fn make_space(next: &mut State, unix_now: u64) -> Result<(), IssuerEr
 }
 
 /// `None` if the token can still be used, or a host that it admitted may still retry.
-fn eviction_reason(entry: &Entry, issued: &BTreeMap<HostId, SignedCertificate>, unix_now: u64) -> Option<End> {
+fn eviction_reason(
+    entry: &TokenEntry,
+    issued: &BTreeMap<HostId, SignedCertificate>,
+    unix_now: u64,
+) -> Option<EvictionReason> {
     let end = if entry.expires <= unix_now {
-        End::Expired
+        EvictionReason::Expired
     } else if entry.is_revoked {
-        End::Withdrawn
+        EvictionReason::Withdrawn
     } else if entry.uses_left == 0 {
-        End::UsedUp
+        EvictionReason::UsedUp
     } else {
         return None;
     };

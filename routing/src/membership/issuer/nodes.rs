@@ -12,9 +12,9 @@ use overlay_wire::membership::{Certificate, Labels, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
 use super::authority::add_revoked;
-use super::{Issuer, IssuerError, Pending, TokenRequest};
+use super::{Issuer, IssuerError, PendingChange, TokenRequest};
 use crate::identity::IdentityPublic;
-use crate::membership::state::State;
+use crate::membership::state::LedgerState;
 use crate::membership::{GrantRefusal, Token, supersedes};
 
 /// How long a node's token is valid. The node redeems it at once.
@@ -26,7 +26,7 @@ const MAX_UNPUBLISHED: usize = 16;
 
 /// The fields of a Node object that a certificate carries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct NodeAttributes {
     /// Its name as a host.
     pub name: String,
     /// The value of its [`NODE_LABEL`].
@@ -35,7 +35,7 @@ pub struct Node {
     pub subnets: Vec<Prefix>,
 }
 
-impl Node {
+impl NodeAttributes {
     /// The node that a certificate is for; `None` for any other member.
     #[must_use]
     pub fn of(certificate: &Certificate, pool: &[Prefix]) -> Option<Self> {
@@ -60,7 +60,7 @@ impl Node {
 
 /// The nodes that translate Service addresses for members outside the cluster, and what their certificates say.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gateways {
+pub struct GatewayAssignment {
     /// The nodes.
     pub hosts: Vec<HostId>,
     /// The Service ranges.
@@ -100,31 +100,31 @@ impl Issuer {
     /// When a subnet is not one that Kubernetes assigns, another node has it, or a member that is not a node has the name.
     pub fn invite_node(
         &self,
-        node: &Node,
+        node: &NodeAttributes,
         issuer: &IdentityPublic,
         endpoints: &[SocketAddr],
         random: &[u8; 24],
         unix_now: u64,
-    ) -> Result<Pending<Token>, IssuerError> {
+    ) -> Result<PendingChange<Token>, IssuerError> {
         let mut next = self.next(0);
         check(&next, node)?;
         prune(&mut next, Some(&node.name), unix_now);
         let token = self.add_token(&mut next, node.request(Rights::NONE), issuer, endpoints, random, unix_now)?;
-        Ok(Pending::new(next, token))
+        Ok(PendingChange::new(next, token))
     }
 
     /// Revokes nodes and frees their names and subnets at once. Hosts that are not nodes are left alone.
     ///
     /// # Errors
     /// When the list of revoked hosts is full.
-    pub fn remove_nodes(&self, hosts: &[HostId], unix_now: u64) -> Result<Pending<()>, IssuerError> {
+    pub fn remove_nodes(&self, hosts: &[HostId], unix_now: u64) -> Result<PendingChange<()>, IssuerError> {
         let mut next = self.next(0);
         let gone: Vec<HostId> = nodes(&next).map(|(host, _)| host).filter(|host| hosts.contains(host)).collect();
         evict(&mut next, &gone)?;
         // A token that is still open may be for a new Node with the same name.
         next.tokens.retain(|_, entry| !gone.iter().any(|host| entry.redeemed.contains_key(host)));
         prune(&mut next, None, unix_now);
-        Ok(Pending::new(next, ()))
+        Ok(PendingChange::new(next, ()))
     }
 
     /// The change that makes a node the only issuer; `None` if it already is. A host without a certificate for this
@@ -135,12 +135,12 @@ impl Issuer {
     pub fn take_over(
         &self,
         identity: &IdentityPublic,
-        node: &Node,
+        node: &NodeAttributes,
         unix_now: u64,
-    ) -> Result<Option<Pending<()>>, IssuerError> {
+    ) -> Result<Option<PendingChange<()>>, IssuerError> {
         let (host, rights) = (identity.host_id(), Rights::ISSUER | Rights::POLICY);
         let mut next = self.next(0);
-        let is_this_node = |held: &Certificate| Node::of(held, &self.settings().pool).as_ref() == Some(node);
+        let is_this_node = |held: &Certificate| NodeAttributes::of(held, &self.settings().pool).as_ref() == Some(node);
         let own = nodes(&next).find(|(known, _)| *known == host).map(|(_, signed)| signed.certificate.clone());
         match own.filter(is_this_node) {
             Some(held) if held.rights.contains(rights) => {}
@@ -161,7 +161,7 @@ impl Issuer {
         for (other, held) in former {
             self.reissue_in(&mut next, other, Certificate { rights: Rights::NONE, ..held }, unix_now)?;
         }
-        Ok((next.issued != self.state.issued).then(|| Pending::new(next, ())))
+        Ok((next.issued != self.state.issued).then(|| PendingChange::new(next, ())))
     }
 
     /// The change that makes exactly these nodes gateways; `None` if they already are.
@@ -170,7 +170,11 @@ impl Issuer {
     ///
     /// # Errors
     /// When a range overlaps the pool, or the ranges and labels do not fit into a certificate.
-    pub fn set_gateways(&self, gateways: &Gateways, unix_now: u64) -> Result<Option<Pending<()>>, IssuerError> {
+    pub fn set_gateways(
+        &self,
+        gateways: &GatewayAssignment,
+        unix_now: u64,
+    ) -> Result<Option<PendingChange<()>>, IssuerError> {
         let mut ranges = Vec::new();
         for range in &gateways.ranges {
             if let Some(pool) = self.settings().pool.iter().find(|pool| pool.overlaps(range)) {
@@ -201,7 +205,7 @@ impl Issuer {
         for (host, desired) in changed {
             self.reissue_in(&mut next, host, desired, unix_now)?;
         }
-        Ok(Some(Pending::new(next, ())))
+        Ok(Some(PendingChange::new(next, ())))
     }
 
     /// A batch of the ledger's certificates that their subjects do not present yet. An earlier issuer may have stopped before publishing
@@ -217,7 +221,7 @@ impl Issuer {
 }
 
 /// The nodes that a host replaces by redeeming a token.
-pub(super) fn replaced_by(state: &State, request: &TokenRequest, host: HostId) -> Vec<HostId> {
+pub(super) fn replaced_by(state: &LedgerState, request: &TokenRequest, host: HostId) -> Vec<HostId> {
     let name = request.name.as_ref().filter(|_| request.is_for_node());
     let namesakes = nodes(state).filter(|(other, held)| *other != host && Some(&held.certificate.name) == name);
     namesakes.map(|(other, _)| other).collect()
@@ -225,7 +229,7 @@ pub(super) fn replaced_by(state: &State, request: &TokenRequest, host: HostId) -
 
 /// Evicts the nodes that a new one replaces, and returns its subnets.
 pub(super) fn evict_replaced(
-    next: &mut State,
+    next: &mut LedgerState,
     request: &TokenRequest,
     host: HostId,
 ) -> Result<Vec<Prefix>, IssuerError> {
@@ -239,7 +243,7 @@ pub(super) fn evict_replaced(
     Ok(request.subnets.clone())
 }
 
-fn nodes(state: &State) -> impl Iterator<Item = (HostId, &SignedCertificate)> {
+fn nodes(state: &LedgerState) -> impl Iterator<Item = (HostId, &SignedCertificate)> {
     let revoked: BTreeSet<&HostId> = state.revoked.iter().collect();
     let nodes = state.issued.iter().filter(|(_, signed)| signed.certificate.labels.contains_key(NODE_LABEL));
     nodes.map(|(host, signed)| (*host, signed)).filter(move |(host, _)| !revoked.contains(host))
@@ -251,14 +255,14 @@ fn overlap(held: &SignedCertificate, subnets: &[Prefix]) -> Option<Prefix> {
 }
 
 /// Whether a part of a prefix is meant for the members outside the cluster.
-fn is_for_others(state: &State, prefix: &Prefix) -> bool {
+fn is_for_others(state: &LedgerState, prefix: &Prefix) -> bool {
     let given = state.given.values().flatten().copied();
     let mut of_others = state.slice.free().chain(given).chain(state.freeing.iter().map(|(_, prefix)| *prefix));
     of_others.any(|other| other.overlaps(prefix))
 }
 
 /// Refuses a node whose subnets or name belong to the members outside the cluster.
-fn check(state: &State, node: &Node) -> Result<(), IssuerError> {
+fn check(state: &LedgerState, node: &NodeAttributes) -> Result<(), IssuerError> {
     if !matches!(node.subnets[..], [_]) && !matches!(node.subnets[..], [a, b] if a.is_ipv4() != b.is_ipv4()) {
         return Err(IssuerError::Request("a node has one subnet, or one of each address family"));
     }
@@ -274,14 +278,14 @@ fn check(state: &State, node: &Node) -> Result<(), IssuerError> {
     if state.issued.iter().any(has_name) { Err(IssuerError::NameTaken) } else { Ok(()) }
 }
 
-fn evict(next: &mut State, hosts: &[HostId]) -> Result<(), IssuerError> {
+fn evict(next: &mut LedgerState, hosts: &[HostId]) -> Result<(), IssuerError> {
     add_revoked(next, hosts)?;
     next.issued.retain(|host, _| !hosts.contains(host));
     Ok(())
 }
 
 /// Removes the nodes' tokens that have expired or are for this name, and the certificates of nodes that were revoked by hand.
-fn prune(next: &mut State, name: Option<&str>, unix_now: u64) {
+fn prune(next: &mut LedgerState, name: Option<&str>, unix_now: u64) {
     let revoked: BTreeSet<&HostId> = next.revoked.iter().collect();
     next.issued.retain(|host, held| !held.certificate.labels.contains_key(NODE_LABEL) || !revoked.contains(host));
     next.tokens.retain(|_, entry| {

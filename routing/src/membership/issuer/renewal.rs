@@ -3,17 +3,21 @@
 use overlay_wire::membership::{Certificate, GrantAction, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
-use super::{Issuer, IssuerError, MAX_ISSUED, Pending, take_serial};
+use super::{Issuer, IssuerError, MAX_ISSUED, PendingChange, take_serial};
 use crate::membership::ca::is_older;
-use crate::membership::state::State;
-use crate::membership::{Taken, grants_after, supersedes, verify_certificate};
+use crate::membership::state::LedgerState;
+use crate::membership::{TakenRanges, grants_after, supersedes, verify_certificate};
 
 impl Issuer {
     /// Renews a member's certificate: same grants, labels, rights and name, with a new serial and validity period.
     ///
     /// # Errors
     /// When its certificate is not from a trusted authority, or the member is revoked.
-    pub fn renew(&self, held: &SignedCertificate, unix_now: u64) -> Result<Pending<SignedCertificate>, IssuerError> {
+    pub fn renew(
+        &self,
+        held: &SignedCertificate,
+        unix_now: u64,
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         self.renew_with(held, Rights::NONE, unix_now)
     }
 
@@ -26,7 +30,7 @@ impl Issuer {
         held: &SignedCertificate,
         more: Rights,
         unix_now: u64,
-    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let (host, mut certificate) = self.newest(held, unix_now)?;
         certificate.rights = certificate.rights | more;
         self.reissue(host, certificate, unix_now)
@@ -41,7 +45,7 @@ impl Issuer {
         held: &SignedCertificate,
         withdrawn: Rights,
         unix_now: u64,
-    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let (host, mut certificate) = self.newest(held, unix_now)?;
         certificate.rights = Rights(certificate.rights.0 & !withdrawn.0);
         self.reissue(host, certificate, unix_now)
@@ -57,10 +61,10 @@ impl Issuer {
         prefix: Prefix,
         action: GrantAction,
         unix_now: u64,
-    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let (host, mut certificate) = self.newest(held, unix_now)?;
         let certificates = self.heard.certificates.iter().map(|(_, signed)| &signed.certificate).collect();
-        let taken = Taken { overlay: self.settings().pool.clone(), certificates };
+        let taken = TakenRanges { overlay: self.settings().pool.clone(), certificates };
         certificate.grants = grants_after(&certificate, prefix, action, &taken)?;
         self.reissue(host, certificate, unix_now)
     }
@@ -98,17 +102,17 @@ impl Issuer {
         host: HostId,
         certificate: Certificate,
         unix_now: u64,
-    ) -> Result<Pending<SignedCertificate>, IssuerError> {
+    ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         // Only admitting a host frees subnets: an issuer with a fast clock admits nobody, but may still renew manually.
         let mut next = self.next(0);
         let signed = self.reissue_in(&mut next, host, certificate, unix_now)?;
-        Ok(Pending { next, value: signed })
+        Ok(PendingChange { next, value: signed })
     }
 
     /// Signs a certificate again in the next state, with a new serial and validity period.
     pub(super) fn reissue_in(
         &self,
-        next: &mut State,
+        next: &mut LedgerState,
         host: HostId,
         mut certificate: Certificate,
         unix_now: u64,

@@ -3,15 +3,15 @@
 use overlay_wire::Prefix;
 
 use super::IssuerError;
-use crate::membership::{Family, Slice, TokenRequest};
+use crate::membership::{AddressFamily, PoolSlice, TokenRequest};
 
 /// Subnets, each with the name of its host. They are not part of the ledger, so that they end with their definitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reservations(pub Vec<(Prefix, String)>);
+pub struct SubnetReservations(pub Vec<(Prefix, String)>);
 
-impl Reservations {
+impl SubnetReservations {
     /// Takes a free subnet that overlaps no reserved one.
-    pub(super) fn take_other(&self, slice: &mut Slice, family: Family, len: u8) -> Option<Prefix> {
+    pub(super) fn take_other(&self, slice: &mut PoolSlice, family: AddressFamily, len: u8) -> Option<Prefix> {
         let mut unreserved = slice.clone();
         for (subnet, _) in &self.0 {
             unreserved.exclude(subnet);

@@ -3,7 +3,7 @@
 use overlay_wire::membership::{EPHEMERAL_LABEL, TokenId};
 
 use super::Issuer;
-use crate::membership::state::Entry;
+use crate::membership::state::TokenEntry;
 
 const DAY: u64 = 24 * 3600;
 /// The longest notice of an expiry.
@@ -57,9 +57,9 @@ impl Issuer {
     #[must_use]
     pub fn tokens_in_use(&self) -> Vec<TokenInUse> {
         let is_in_use =
-            |entry: &Entry| entry.request.uses > 1 && entry.uses_left < entry.request.uses && !entry.is_revoked;
+            |entry: &TokenEntry| entry.request.uses > 1 && entry.uses_left < entry.request.uses && !entry.is_revoked;
         let in_use: Vec<_> = self.state.tokens.iter().filter(|(_, entry)| is_in_use(entry)).collect();
-        let age_order = |entry: &Entry| {
+        let age_order = |entry: &TokenEntry| {
             (entry.expires.saturating_sub(entry.request.ttl_secs), entry.ca == self.ca(), entry.expires)
         };
 

@@ -7,7 +7,7 @@ use overlay_wire::membership::GrantAction::{self, End, Give};
 use rand_core::SeedableRng as _;
 
 use super::*;
-use crate::definitions::{Definitions, Edit, Editor, Entry};
+use crate::definitions::{DefinitionEdit, DefinitionEditor, DefinitionEntry, Definitions};
 
 const LAN: &str = "192.168.7.0/24 to h1";
 const WIDE: &str = "192.168.0.0/16 to h1";
@@ -52,12 +52,14 @@ impl Cluster {
         self.table().plan(&changes, &self.issuer.settings().pool, trial_ms)
     }
 
-    fn store(&mut self, edits: Vec<Edit>) {
+    fn store(&mut self, edits: Vec<DefinitionEdit>) {
         self.now += 10;
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(self.now);
         let author = Author { host: key(200).host_id(), name: "first".to_owned() };
-        let versions = Editor::default().versions_for(edits, &self.definitions, &author, self.now * 1000, &mut rng);
-        self.definitions.extend(versions.unwrap().into_iter().map(|version| Arc::new(Entry::new(version, None))));
+        let versions =
+            DefinitionEditor::default().versions_for(edits, &self.definitions, &author, self.now * 1000, &mut rng);
+        self.definitions
+            .extend(versions.unwrap().into_iter().map(|version| Arc::new(DefinitionEntry::new(version, None))));
     }
 
     fn regrant(&mut self, host: HostId, prefix: Prefix, action: GrantAction) {
@@ -100,7 +102,7 @@ fn lapsed_trial_of_a_wider_grant_brings_the_narrow_one_back() {
 
     cluster.now += 60;
     for difference in cluster.table().differences() {
-        assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), Remedy::Reissue);
+        assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), GrantRemedy::Reissue);
     }
     cluster.reconcile();
     assert_eq!(cluster.exported(), [LAN]);
@@ -141,7 +143,7 @@ fn old_certificate_is_reissued_whoever_signed_it() {
 
     let difference = cluster.table().differences().remove(0);
     for signer in [CertificateSigner::Consulted, CertificateSigner::Unreachable, CertificateSigner::OlderRelease] {
-        assert_eq!(difference.remedy(signer, u64::MAX), Remedy::Reissue);
+        assert_eq!(difference.remedy(signer, u64::MAX), GrantRemedy::Reissue);
     }
 }
 
@@ -153,10 +155,10 @@ fn newer_certificate_is_undone_only_after_consulting_its_signer() {
     cluster.regrant(host, name(LAN).prefix, End);
 
     let difference = cluster.table().differences().remove(0);
-    assert_eq!(difference.remedy(CertificateSigner::Consulted, u64::MAX), Remedy::Reissue);
-    assert_eq!(difference.remedy(CertificateSigner::Unreachable, u64::MAX), Remedy::Wait);
-    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), Remedy::Wait);
-    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, u64::MAX), Remedy::Record);
+    assert_eq!(difference.remedy(CertificateSigner::Consulted, u64::MAX), GrantRemedy::Reissue);
+    assert_eq!(difference.remedy(CertificateSigner::Unreachable, u64::MAX), GrantRemedy::Wait);
+    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), GrantRemedy::Wait);
+    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, u64::MAX), GrantRemedy::Record);
 
     cluster.store(cluster.table().record(host, name(LAN).prefix, &cluster.certificates[&host].certificate.grants));
     assert_eq!(cluster.table().differences(), []);

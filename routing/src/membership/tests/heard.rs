@@ -98,7 +98,7 @@ fn restored_issuer_gives_nothing_again_and_takes_no_token_of_before() {
 
     members.tell(first, &mut bench.issuer);
     let pending = bench.issuer.catch_up().expect("the ledger is behind");
-    assert_eq!(bench.issuer.commit(pending), Ok(Noticed { is_behind: true, withdrawn: 1 }));
+    assert_eq!(bench.issuer.commit(pending), Ok(LedgerFindings { is_behind: true, withdrawn: 1 }));
     assert!(bench.issuer.catch_up().is_none(), "once is enough");
     assert_eq!(refusal(&bench.ask(&second, NOW)), Some(JoinRefusal::Revoked));
     let next = admit(&mut bench.issuer, 3);

@@ -19,7 +19,7 @@ fn cluster_of_1024_members_admits_nobody() {
 
 #[test]
 fn revocation_after_the_ten_thousandth_is_refused() {
-    let mut state = state::State::decode(&Bench::new(&["10.42.0.0/16"]).issuer.state_bytes()).expect("whole");
+    let mut state = state::LedgerState::decode(&Bench::new(&["10.42.0.0/16"]).issuer.state_bytes()).expect("whole");
     state.revoked = (1..10_000).map(host).collect();
     let mut issuer = Issuer::restore(&state.encode()).expect("whole");
     let pending = issuer.revoke(host(10_000)).expect("room");

@@ -15,11 +15,15 @@ fn bench() -> Bench {
     bench
 }
 
-fn node(name: &str, subnets: &[&str]) -> Node {
-    Node { name: name.into(), label: format!("uid-{name}"), subnets: subnets.iter().map(|text| prefix(text)).collect() }
+fn node(name: &str, subnets: &[&str]) -> NodeAttributes {
+    NodeAttributes {
+        name: name.into(),
+        label: format!("uid-{name}"),
+        subnets: subnets.iter().map(|text| prefix(text)).collect(),
+    }
 }
 
-fn invite(bench: &mut Bench, node: &Node) -> Result<Token, IssuerError> {
+fn invite(bench: &mut Bench, node: &NodeAttributes) -> Result<Token, IssuerError> {
     let mut random = [0; 24];
     random[..8].copy_from_slice(&bench.issuer.generation().to_be_bytes());
     let pending = bench.issuer.invite_node(node, &bench.identity.public(), &endpoints(), &random, NOW)?;
@@ -27,7 +31,7 @@ fn invite(bench: &mut Bench, node: &Node) -> Result<Token, IssuerError> {
 }
 
 /// Host `n` joins as a node, and gossip hears of it.
-fn join(bench: &mut Bench, node: &Node, n: u8) -> Certificate {
+fn join(bench: &mut Bench, node: &NodeAttributes, n: u8) -> Certificate {
     let token = invite(bench, node).expect("an invitation");
     let decision = bench.ask(&joiner(&token, n, "any").1, NOW);
     assert_eq!(refusal(&decision), None);
@@ -40,12 +44,12 @@ fn held(bench: &Bench, n: u8) -> SignedCertificate {
     bench.issuer.nodes().find(|(host, _)| *host == key(n).host_id()).expect("a node").1.clone()
 }
 
-fn apply(bench: &mut Bench, change: Result<Option<Pending<()>>, IssuerError>) {
+fn apply(bench: &mut Bench, change: Result<Option<PendingChange<()>>, IssuerError>) {
     bench.issuer.commit(change.expect("possible").expect("a change")).expect("fresh");
 }
 
-fn gateways(hosts: &[u8]) -> Gateways {
-    Gateways {
+fn gateways(hosts: &[u8]) -> GatewayAssignment {
+    GatewayAssignment {
         hosts: hosts.iter().map(|n| key(*n).host_id()).collect(),
         ranges: vec![prefix("10.96.0.0/12")],
         domain: "cluster.local".into(),
@@ -58,7 +62,7 @@ fn node_gets_its_name_and_exactly_its_subnets() {
     let (mut bench, node) = (bench(), node("n1", &["10.42.1.64/26"]));
     let capacity = bench.issuer.room();
     let certificate = join(&mut bench, &node, 1);
-    assert_eq!(Node::of(&certificate, &bench.issuer.settings().pool), Some(node));
+    assert_eq!(NodeAttributes::of(&certificate, &bench.issuer.settings().pool), Some(node));
     assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, Rights::NONE, capacity));
 }
 
@@ -163,13 +167,17 @@ fn gateway_keeps_its_ranges_through_renewals_and_loses_nothing_else() {
     }
     assert!(bench.issuer.set_gateways(&gateways(&[1, 2]), NOW).expect("possible").is_none());
 
-    let change = bench.issuer.set_gateways(&Gateways { ranges: vec![prefix("10.200.0.0/16")], ..gateways(&[2]) }, NOW);
+    let change =
+        bench.issuer.set_gateways(&GatewayAssignment { ranges: vec![prefix("10.200.0.0/16")], ..gateways(&[2]) }, NOW);
     apply(&mut bench, change);
     let after = held(&bench, 1).certificate;
     assert_eq!((after.grants, after.labels), (before.certificate.grants, before.certificate.labels));
     assert_eq!(held(&bench, 2).certificate.grants.len(), 2);
     assert!(
-        bench.issuer.set_gateways(&Gateways { ranges: vec![prefix("10.0.0.0/8")], ..gateways(&[2]) }, NOW).is_err()
+        bench
+            .issuer
+            .set_gateways(&GatewayAssignment { ranges: vec![prefix("10.0.0.0/8")], ..gateways(&[2]) }, NOW)
+            .is_err()
     );
 }
 
@@ -177,13 +185,15 @@ fn gateway_keeps_its_ranges_through_renewals_and_loses_nothing_else() {
 fn thousand_nodes_with_the_longest_names_and_open_tokens_fit_a_secret() {
     let mut bench = bench();
     let size = bench.issuer.state_bytes().len();
-    let longest = Node { label: "0".repeat(16), ..node(&"n".repeat(63), &["10.42.1.0/24", "fd42:0:0:1::/64"]) };
+    let longest =
+        NodeAttributes { label: "0".repeat(16), ..node(&"n".repeat(63), &["10.42.1.0/24", "fd42:0:0:1::/64"]) };
     join(&mut bench, &longest, 1);
     let each = bench.issuer.state_bytes().len() - size;
     assert!(size + 1000 * each + 10_000 * 16 < 740_000, "{each} bytes for each node");
-    let change = bench
-        .issuer
-        .set_gateways(&Gateways { ranges: vec![prefix("10.96.0.0/12"), prefix("fd96::/112")], ..gateways(&[1]) }, NOW);
+    let change = bench.issuer.set_gateways(
+        &GatewayAssignment { ranges: vec![prefix("10.96.0.0/12"), prefix("fd96::/112")], ..gateways(&[1]) },
+        NOW,
+    );
     apply(&mut bench, change);
 }
 

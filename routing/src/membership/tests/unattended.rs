@@ -25,7 +25,7 @@ fn subnet(signed: &SignedCertificate) -> Prefix {
 fn reserved_subnet_goes_only_to_its_host() {
     let mut bench = Bench::new(&["10.42.0.0/22"]);
     let reserved = prefix("10.42.1.0/24");
-    bench.issuer.set_reservations(Reservations(vec![(reserved, "h2".to_owned())]));
+    bench.issuer.set_reservations(SubnetReservations(vec![(reserved, "h2".to_owned())]));
 
     let runners = bench.invite(for_runners(10, DAY), 1);
     let impostor = join(&mut bench, &runners, 1, "h2").unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::message::MAX_LISTED;
 use overlay_wire::definition::{Key, Kind};
 
@@ -148,7 +148,7 @@ pub(super) fn reference(cluster: &DefinitionCluster) -> &Definitions {
 }
 
 /// Whether a version still bears the signature of a revoked author, so that its holder cannot pass it on.
-fn is_stranded(cluster: &DefinitionCluster, entry: &Entry) -> bool {
+fn is_stranded(cluster: &DefinitionCluster, entry: &DefinitionEntry) -> bool {
     let mut authors = (0..AUTHORS).filter(|author| cluster.is_honest(*author));
     entry.signature().is_none_or(|signature| authors.all(|author| cluster.hosts[author].id != signature.signer))
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use overlay_definitions::trial::OwnTrials;
 use overlay_director::ClockReading;
-use overlay_routing::definitions::{Definitions, Entry};
-use overlay_routing::gossip::{Delivery, Gossip};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
+use overlay_routing::gossip::{DeliveryOutcome, Gossip};
 use overlay_wire::HostId;
 use overlay_wire::definition::message::OfferAck;
 use overlay_wire::gossip::Record;
@@ -64,7 +64,7 @@ pub(super) struct Daemon {
     commands: VecDeque<Command>,
     own_trials: OwnTrials,
     /// The versions that its last command has written, unless that has failed.
-    pub(super) answer: Option<Vec<Arc<Entry>>>,
+    pub(super) answer: Option<Vec<Arc<DefinitionEntry>>>,
     saved_generation: u64,
     checked_generation: u64,
     director_check: DirectorCheck,
@@ -214,7 +214,7 @@ impl DefinitionCluster {
     }
 
     /// Whether a snapshot has taken a version from a host's disk.
-    pub(super) fn was_destroyed(&self, host: usize, entry: &Entry) -> bool {
+    pub(super) fn was_destroyed(&self, host: usize, entry: &DefinitionEntry) -> bool {
         self.hosts[host].destroyed.iter().any(|disk| self.model.includes(disk, entry))
     }
 
@@ -303,14 +303,14 @@ impl DefinitionCluster {
         &mut self,
         author: usize,
         command: &Command,
-        entries: &[Arc<Entry>],
-        deliveries: &BTreeMap<HostId, Delivery>,
+        entries: &[Arc<DefinitionEntry>],
+        deliveries: &BTreeMap<HostId, DeliveryOutcome>,
     ) -> Result<(), Box<Violation>> {
         let gossip = self.world.nodes[author].engine().expect("it has just answered");
         let is_named = |id: HostId| {
-            deliveries
-                .get(&id)
-                .is_some_and(|delivery| !matches!(delivery, Delivery::Confirmed(OfferAck::Saved) | Delivery::Older))
+            deliveries.get(&id).is_some_and(|delivery| {
+                !matches!(delivery, DeliveryOutcome::Confirmed(OfferAck::Saved) | DeliveryOutcome::Older)
+            })
         };
 
         let mut confirmed_by = if command.is_saved { vec![author] } else { Vec::new() };

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeSet, ChangeSource, PruneRequest};
 use overlay_definitions::proposal::{Proposal, check_pruning};
-use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
+use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict};
 use overlay_director::ClockReading;
-use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_routing::gossip::{Delivery, Gossip};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
+use overlay_routing::gossip::{DeliveryOutcome, Gossip};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind, TrialId};
 
@@ -31,7 +31,7 @@ pub(crate) enum Intent {
     /// Writes one definition, and removes all others of its kind.
     Prune(Key),
     /// Ends one trial, or all.
-    EndTrials(Verdict, Option<TrialId>),
+    EndTrials(TrialVerdict, Option<TrialId>),
     /// Accepts all losses.
     Accept,
     /// Restores the first lost version.
@@ -52,17 +52,17 @@ enum Step {
     Read,
     /// Holds the definitions that the command has read.
     AwaitLock(Definitions),
-    Sign(Vec<Edit>),
-    Save(Vec<Arc<Entry>>),
-    Commit(Vec<Arc<Entry>>),
-    AwaitReceipts(Vec<Arc<Entry>>),
+    Sign(Vec<DefinitionEdit>),
+    Save(Vec<Arc<DefinitionEntry>>),
+    Commit(Vec<Arc<DefinitionEntry>>),
+    AwaitReceipts(Vec<Arc<DefinitionEntry>>),
 }
 
 pub(super) enum Progress {
     Running,
     /// The command was refused, or had nothing to do.
     Unchanged,
-    Acknowledged(Vec<Arc<Entry>>, BTreeMap<HostId, Delivery>),
+    Acknowledged(Vec<Arc<DefinitionEntry>>, BTreeMap<HostId, DeliveryOutcome>),
 }
 
 impl Command {
@@ -154,7 +154,7 @@ impl Command {
         newest: &Definitions,
         own_trials: &OwnTrials,
         now_ms: u64,
-    ) -> Vec<Edit> {
+    ) -> Vec<DefinitionEdit> {
         let decision = ruling.decide(newest, own_trials, now_ms);
         self.has_failed = matches!(decision, Err(_) | Ok(EndTrialOutcome::End { failure: Some(_), .. }));
         if let Ok(EndTrialOutcome::End { edits, .. }) = decision { edits } else { Vec::new() }
@@ -173,7 +173,7 @@ impl Intent {
     }
 
     /// Returns its edits, unless it ends trials. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
-    fn edits(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> Vec<Edit> {
+    fn edits(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> Vec<DefinitionEdit> {
         let proposal = |base: &Definitions| Proposal {
             current: base.clone(),
             changes: BTreeMap::new(),
@@ -206,7 +206,7 @@ impl Intent {
     }
 }
 
-fn increase(proposal: &Proposal, keys: &[Key], amount: u8) -> Vec<Edit> {
+fn increase(proposal: &Proposal, keys: &[Key], amount: u8) -> Vec<DefinitionEdit> {
     let mut edits = Vec::new();
     for key in keys {
         let number = (number_at(&proposal.current, key, proposal.now_ms).unwrap_or(0) + amount) % MODULUS;
@@ -227,6 +227,6 @@ fn keys_in_force(definitions: &Definitions, kind: Kind) -> impl Iterator<Item = 
     definitions.of_kind(kind).filter(|entry| entry.text_at(u64::MAX).is_some()).map(|entry| entry.key())
 }
 
-fn dismissal(lost: &Entry) -> Edit {
-    Edit::Dismiss { key: lost.key().clone(), version: lost.id() }
+fn dismissal(lost: &DefinitionEntry) -> DefinitionEdit {
+    DefinitionEdit::Dismiss { key: lost.key().clone(), version: lost.id() }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Content, Version};
 
 use super::cluster::{DefinitionCluster, FORGER, Snapshot};
@@ -51,12 +51,12 @@ pub(crate) fn reinstall_forger(cluster: &mut DefinitionCluster) -> Result<(), Bo
 }
 
 /// Returns a version with another text that claims to replace the original.
-pub(super) fn forge(original: &Entry) -> Arc<Entry> {
+pub(super) fn forge(original: &DefinitionEntry) -> Arc<DefinitionEntry> {
     let version = original.version();
     let content = Content { text: Some(text_of(version.key.kind, MODULUS - 1)), trial: None };
     with_signature_of(original, Version { rank: version.rank + RANK_LEAD, content, ..version.clone() })
 }
 
-fn with_signature_of(original: &Entry, version: Version) -> Arc<Entry> {
-    Arc::new(Entry::new(version, original.signature().copied()))
+fn with_signature_of(original: &DefinitionEntry, version: Version) -> Arc<DefinitionEntry> {
+    Arc::new(DefinitionEntry::new(version, original.signature().copied()))
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_routing::definitions::{Definitions, Edit, Entry, Verdict, has_trial};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, TrialVerdict, has_trial};
 use overlay_wire::definition::{Kind, VersionId};
 
 use crate::sim::violation::Broken;
@@ -60,7 +60,7 @@ impl Case {
 }
 
 pub(super) struct Change {
-    pub(super) entry: Arc<Entry>,
+    pub(super) entry: Arc<DefinitionEntry>,
     /// The changes that it was built upon, or whose loss it accepts, directly or not.
     pub(super) replaces: BTreeSet<VersionId>,
     pub(super) is_acceptance: bool,
@@ -84,7 +84,13 @@ pub(crate) struct Model {
 
 impl Model {
     /// Notes the version that an author has made of an edit while it had the definitions `known`.
-    pub(super) fn note_signed(&mut self, edit: &Edit, entry: &Arc<Entry>, known: &Definitions, now_ms: u64) {
+    pub(super) fn note_signed(
+        &mut self,
+        edit: &DefinitionEdit,
+        entry: &Arc<DefinitionEntry>,
+        known: &Definitions,
+        now_ms: u64,
+    ) {
         let held = known.entries_of(edit.key());
         let mut change = Change {
             entry: Arc::clone(entry),
@@ -98,9 +104,11 @@ impl Model {
         };
 
         let parents = match edit {
-            Edit::Write { key, content, .. } if has_trial(key, content) => self.note_trial(&mut change, held, now_ms),
-            Edit::Write { .. } => self.replaced_by(entry, held, 0, now_ms),
-            Edit::EndTrial { version, verdict: Verdict::Confirm, .. } => {
+            DefinitionEdit::Write { key, content, .. } if has_trial(key, content) => {
+                self.note_trial(&mut change, held, now_ms)
+            }
+            DefinitionEdit::Write { .. } => self.replaced_by(entry, held, 0, now_ms),
+            DefinitionEdit::EndTrial { version, verdict: TrialVerdict::Confirm, .. } => {
                 let place = held.iter().position(|tried| tried.id() == *version).expect("it was signed");
                 if place > 0 {
                     change.rank = self.changes[version].rank;
@@ -109,8 +117,8 @@ impl Model {
                 }
                 self.replaced_by(entry, held, place, now_ms)
             }
-            Edit::EndTrial { version, .. } | Edit::Dismiss { version, .. } => {
-                change.is_acceptance = matches!(edit, Edit::Dismiss { .. });
+            DefinitionEdit::EndTrial { version, .. } | DefinitionEdit::Dismiss { version, .. } => {
+                change.is_acceptance = matches!(edit, DefinitionEdit::Dismiss { .. });
                 change.rolls_back = (!change.is_acceptance).then_some(*version);
                 change.rank = self.changes[version].rank;
                 if self.is_provisional(*version) {
@@ -126,7 +134,7 @@ impl Model {
     }
 
     /// Returns the parents of a trial: its base, and the trials on that base that are over.
-    fn note_trial(&self, change: &mut Change, held: &[Arc<Entry>], now_ms: u64) -> Vec<VersionId> {
+    fn note_trial(&self, change: &mut Change, held: &[Arc<DefinitionEntry>], now_ms: u64) -> Vec<VersionId> {
         change.lasting = held.first().and_then(|current| self.changes[&current.id()].lasting);
 
         let mut parents = Vec::from_iter(change.lasting);
@@ -156,8 +164,14 @@ impl Model {
     }
 
     /// Returns the parents of a lasting change: the version at a place, and those behind it that do not stay lost.
-    fn replaced_by(&self, new: &Entry, held: &[Arc<Entry>], place: usize, now_ms: u64) -> Vec<VersionId> {
-        let stays_lost = |other: &Entry| {
+    fn replaced_by(
+        &self,
+        new: &DefinitionEntry,
+        held: &[Arc<DefinitionEntry>],
+        place: usize,
+        now_ms: u64,
+    ) -> Vec<VersionId> {
+        let stays_lost = |other: &DefinitionEntry| {
             let text = other.text_at(u64::MAX);
             self.is_hidden(other, &held[place], held, now_ms)
                 && text != new.text_at(now_ms)
@@ -167,7 +181,7 @@ impl Model {
     }
 
     /// Whether definitions have a version, or one that has knowingly replaced it.
-    pub(super) fn includes(&self, definitions: &Definitions, entry: &Entry) -> bool {
+    pub(super) fn includes(&self, definitions: &Definitions, entry: &DefinitionEntry) -> bool {
         let rolled_back = self.changes.get(&entry.id()).and_then(|change| change.rolls_back);
         definitions.entries_of(entry.key()).iter().any(|held| {
             let replaced = self.changes.get(&held.id()).map(|change| &change.replaces);
@@ -214,8 +228,8 @@ impl Model {
     }
 
     /// Checks that a change which was taken back counts only as much as its base (S32).
-    fn check_winner(&self, held: &[Arc<Entry>]) -> Result<(), Broken> {
-        let rank = |entry: &Entry| match self.changes[&entry.id()].lasting {
+    fn check_winner(&self, held: &[Arc<DefinitionEntry>]) -> Result<(), Broken> {
+        let rank = |entry: &DefinitionEntry| match self.changes[&entry.id()].lasting {
             _ if entry.is_running(0) => entry.version().rank,
             lasting => lasting.map_or(0, |id| self.changes[&id].rank),
         };
@@ -227,13 +241,13 @@ impl Model {
         }
     }
 
-    fn is_forged(&self, entry: &Entry) -> bool {
+    fn is_forged(&self, entry: &DefinitionEntry) -> bool {
         // Two rollbacks of one trial may differ only in their author and time.
         let is_other = |change: &Change| change.rolls_back.is_none() && change.entry.version() != entry.version();
         self.changes.get(&entry.id()).is_none_or(is_other)
     }
 
-    fn is_lost(&self, entry: &Entry, definitions: &Definitions, now_ms: u64) -> bool {
+    fn is_lost(&self, entry: &DefinitionEntry, definitions: &Definitions, now_ms: u64) -> bool {
         let register = definitions.register(entry.key()).expect("it has the version");
         let winner = register.in_force(now_ms);
         !entry.is_running(now_ms)
@@ -242,7 +256,13 @@ impl Model {
     }
 
     /// Whether nobody has knowingly given up the lasting change behind a version, although another has won.
-    fn is_hidden(&self, entry: &Entry, winner: &Entry, held: &[Arc<Entry>], now_ms: u64) -> bool {
+    fn is_hidden(
+        &self,
+        entry: &DefinitionEntry,
+        winner: &DefinitionEntry,
+        held: &[Arc<DefinitionEntry>],
+        now_ms: u64,
+    ) -> bool {
         let change = &self.changes[&entry.id()];
         let Some(lasting) = change.lasting.filter(|_| !change.is_acceptance && entry.id() != winner.id()) else {
             return false;
@@ -271,20 +291,20 @@ impl Model {
         newer == older || self.changes[&newer].replaces.contains(&older)
     }
 
-    fn is_replaced(&self, entry: &Entry, definitions: &Definitions) -> bool {
+    fn is_replaced(&self, entry: &DefinitionEntry, definitions: &Definitions) -> bool {
         definitions.entries_of(entry.key()).iter().any(|other| self.replaces(other, entry))
     }
 
-    fn replaces(&self, newer: &Entry, older: &Entry) -> bool {
+    fn replaces(&self, newer: &DefinitionEntry, older: &DefinitionEntry) -> bool {
         self.changes.get(&newer.id()).is_some_and(|change| change.replaces.contains(&older.id()))
     }
 }
 
 /// Returns the active versions, including removals.
-pub(super) fn current_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<Entry>> {
+pub(super) fn current_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
     Kind::ALL.into_iter().flat_map(|kind| definitions.of_kind(kind))
 }
 
-pub(super) fn all_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<Entry>> {
+pub(super) fn all_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
     current_versions(definitions).flat_map(|current| definitions.entries_of(current.key()))
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_definitions::trial::Verdict;
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_definitions::trial::TrialVerdict;
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{Key, Kind};
 
 use super::checks::{wait_until_idle, wait_until_same, wait_until_trials_end};
@@ -47,11 +47,11 @@ enum Stage {
     Applying,
     /// The check of a trial with these versions.
     Checking {
-        tried: Vec<Arc<Entry>>,
+        tried: Vec<Arc<DefinitionEntry>>,
         until: Duration,
     },
     Confirming {
-        tried: Vec<Arc<Entry>>,
+        tried: Vec<Arc<DefinitionEntry>>,
     },
     /// A command whose outcome does not matter.
     Other,
@@ -65,7 +65,7 @@ pub(crate) struct Pipelines {
     /// The administrators whose daemon has restarted during their trial.
     restarted: BTreeSet<usize>,
     /// The versions on trial whose confirmation has succeeded.
-    pub(super) confirmed: Vec<Arc<Entry>>,
+    pub(super) confirmed: Vec<Arc<DefinitionEntry>>,
 }
 
 impl Pipelines {
@@ -125,7 +125,7 @@ impl Pipelines {
     /// Compares one definition with the model, and returns the number of changes that have lost.
     fn check(&self, definitions: &Definitions, key: &Key) -> Result<usize, Broken> {
         let lasting = lasting_changes(&self.cluster.model, definitions, key);
-        let is_replaced = |entry: &Entry| lasting.iter().any(|later| later.replaces.contains(&entry.id()));
+        let is_replaced = |entry: &DefinitionEntry| lasting.iter().any(|later| later.replaces.contains(&entry.id()));
         if let Some(gone) = self.confirmed.iter().find(|tried| tried.key() == key && !is_replaced(tried)) {
             return Err(("S33", format!("lacks {:?}, whose confirmation succeeded", gone.version())));
         }
@@ -203,7 +203,7 @@ impl Pipelines {
         Stage::Other
     }
 
-    fn end_trial(&mut self, host: usize, tried: Vec<Arc<Entry>>) -> Stage {
+    fn end_trial(&mut self, host: usize, tried: Vec<Arc<DefinitionEntry>>) -> Stage {
         let id = tried[0].trial_name();
         // Without an id, a daemon that has restarted knows only the trials whose versions it still has.
         let named = id.filter(|_| self.restarted.contains(&host) || chance(&mut self.cluster.rng, 0.75));
@@ -211,11 +211,11 @@ impl Pipelines {
         match below(&mut self.cluster.rng, 6) {
             0 => Stage::Other,
             1 => {
-                self.cluster.submit(host, Intent::EndTrials(Verdict::Rollback, named));
+                self.cluster.submit(host, Intent::EndTrials(TrialVerdict::Rollback, named));
                 Stage::Other
             }
             _ => {
-                self.cluster.submit(host, Intent::EndTrials(Verdict::Confirm, named));
+                self.cluster.submit(host, Intent::EndTrials(TrialVerdict::Confirm, named));
                 Stage::Confirming { tried }
             }
         }

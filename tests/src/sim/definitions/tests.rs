@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::gossip::Gossip;
 use overlay_wire::definition::{Key, Kind};
 
@@ -28,7 +28,7 @@ fn cluster() -> DefinitionCluster {
 }
 
 /// Runs a command, and returns the author's version of the site afterwards.
-fn run(cluster: &mut DefinitionCluster, author: usize, intent: Intent) -> Arc<Entry> {
+fn run(cluster: &mut DefinitionCluster, author: usize, intent: Intent) -> Arc<DefinitionEntry> {
     cluster.submit(author, intent);
     wait_until_idle(cluster).unwrap();
     Arc::clone(gossip(cluster, author).definitions().current(&site()).unwrap())

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_director::StoredText;
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::policy::stored;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
@@ -68,7 +68,7 @@ pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Op
 }
 
 /// Returns the number that a version has at a time.
-pub(super) fn number_of(entry: &Entry, now_ms: u64) -> Option<u8> {
+pub(super) fn number_of(entry: &DefinitionEntry, now_ms: u64) -> Option<u8> {
     let key = entry.key();
     let text = entry.text_at(now_ms)?;
     if key.kind != Kind::POLICY {

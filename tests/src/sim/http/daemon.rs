@@ -16,7 +16,7 @@ use overlay_director::sites::{GossipInputs, SavedSites, SiteContext, SitePlanner
 use overlay_director::{ClockReading, Director, DirectorInput, DirectorOutputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
-use overlay_routing::networks::Networks;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_services::DnsZone;
 use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ pub(super) struct Daemon {
     /// The jobs in flight, each with the time at which it takes effect.
     pub(super) jobs: Vec<(Instant, CoordinatorJob)>,
     /// The networks that the host knew when its newest plan of sites began.
-    pub(super) planned_networks: Arc<Networks>,
+    pub(super) planned_networks: Arc<ClusterNetworks>,
     pub(super) plan: Arc<SitesPlan>,
     zone: Option<Arc<DnsZone>>,
     pub(super) site_table: Table,

@@ -14,7 +14,7 @@ use overlay_director::{ClockReading, Director, DirectorOutputs};
 use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Gossip;
-use overlay_routing::networks::Networks;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::packet::protocol;
 use rand_chacha::ChaCha8Rng;
 
@@ -177,7 +177,12 @@ pub(super) fn admits(machine: &Machine, proxy: IpAddr, backend: SocketAddr) -> b
 ///
 /// Gossip may bring an instance before its network. The filter then closes when the network arrives, and the next plan opens it
 /// again. So only the networks that the plan could know count here; S17 covers the rest.
-fn check_site_ways(tables: &ProxyTables, proxy: IpAddr, known: &Networks, machine: &Machine) -> Result<(), Broken> {
+fn check_site_ways(
+    tables: &ProxyTables,
+    proxy: IpAddr,
+    known: &ClusterNetworks,
+    machine: &Machine,
+) -> Result<(), Broken> {
     for backend in tables.pools.values().flatten() {
         let mut blocks = known.iter().flat_map(|(_, network)| network.blocks());
         let is_network_known = blocks.any(|block| block.contains(backend.address.ip()));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use overlay_director::coordinator::ProxyKind;
-use overlay_director::sites::Verdict;
+use overlay_director::sites::TrialVerdict;
 
 use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
@@ -45,7 +45,7 @@ fn trial_confirmed_on_one_side_breaks_s15() {
     cluster.begin_trial(0).unwrap();
     cluster.world.run_for(A_WHILE).unwrap();
     cluster.world.apply(Fault::Partition(vec![0, 1])).unwrap();
-    cluster.end_trial(0, Verdict::Confirm).unwrap();
+    cluster.end_trial(0, TrialVerdict::Confirm).unwrap();
     cluster.world.run_for(TRIAL).unwrap();
     assert_eq!(broken_invariant(&cluster), "S15");
 
@@ -149,7 +149,7 @@ fn restarted_host_admits_the_proxies_whose_presence_has_not_arrived() {
 fn restart_keeps_the_ways_that_only_older_connections_use() {
     let mut cluster = cluster_of(3);
     cluster.begin_trial(0).unwrap();
-    cluster.end_trial(0, Verdict::Confirm).unwrap();
+    cluster.end_trial(0, TrialVerdict::Confirm).unwrap();
     cluster.world.run_for(A_WHILE).unwrap();
 
     assert_restart_keeps_rules(&mut cluster, 0);

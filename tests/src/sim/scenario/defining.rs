@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use overlay_definitions::trial::Verdict;
+use overlay_definitions::trial::TrialVerdict;
 use overlay_wire::definition::{Key, Kind};
 
 use super::Request;
@@ -147,8 +147,8 @@ impl Scenario {
         match self.below(14) {
             0 | 1 => Intent::Remove(keys),
             2..=4 => Intent::Try(keys, amount),
-            5 => Intent::EndTrials(Verdict::Confirm, None),
-            6 => Intent::EndTrials(Verdict::Rollback, None),
+            5 => Intent::EndTrials(TrialVerdict::Confirm, None),
+            6 => Intent::EndTrials(TrialVerdict::Rollback, None),
             7 => Intent::Accept,
             8 => Intent::Restore,
             _ => Intent::Increase(keys, amount),

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use overlay_director::coordinator::ProxyKind;
-use overlay_director::sites::Verdict;
+use overlay_director::sites::TrialVerdict;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
@@ -22,7 +22,7 @@ use crate::sim::world::Start;
 /// How long a partition lasts after the changes: long enough for the trial to run out, and for the sides to give each other up.
 const APART: Duration = TRIAL.saturating_add(Duration::from_secs(5));
 /// The ends of a trial, which the runs take in turn. `None` lets it run out.
-const VERDICTS: [Option<Verdict>; 3] = [Some(Verdict::Confirm), Some(Verdict::Rollback), None];
+const VERDICTS: [Option<TrialVerdict>; 3] = [Some(TrialVerdict::Confirm), Some(TrialVerdict::Rollback), None];
 const KINDS: [ProxyKind; 2] = [ProxyKind::Sites, ProxyKind::Mesh];
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
@@ -81,7 +81,7 @@ impl Scenario {
     }
 
     /// Begins a trial, splits the cluster while the news spreads, and ends the trial on one side.
-    fn split_during_trial(&mut self, verdict: Option<Verdict>) -> Result<(), Box<Violation>> {
+    fn split_during_trial(&mut self, verdict: Option<TrialVerdict>) -> Result<(), Box<Violation>> {
         let author = self.any_host();
         self.cluster.begin_trial(author)?;
         let head_start = self.time_below(Duration::from_secs(1));

@@ -8,7 +8,7 @@ mod cluster;
 
 use std::time::Duration;
 
-use overlay_routing::gossip::{Gossip, Introduction, PastMember, cluster_id};
+use overlay_routing::gossip::{Gossip, MemberIntroduction, PastMember, cluster_id};
 use overlay_routing::membership::{CaKey, Issuer, RecoveryKey, RecoveryPlan, ca_id};
 use overlay_wire::gossip::Record;
 use overlay_wire::membership::{AuthorityBody, CaId, SignedCertificate};
@@ -171,8 +171,10 @@ fn recover_from_theft(cluster: &mut AuthorityCluster, recovery_key: &RecoveryKey
         issuer.issued().find(|signed| signed.certificate.name == member.name()).expect("it is kept").clone()
     };
     let own = certificate_of(plan.own.as_ref().expect("it is certified"));
-    let introduction =
-        |member| Introduction { certificate: certificate_of(member), endpoints: member.contact.endpoints.clone() };
+    let introduction = |member| MemberIntroduction {
+        certificate: certificate_of(member),
+        endpoints: member.contact.endpoints.clone(),
+    };
     let kept = plan.kept.iter().map(introduction).collect();
     let records = issuer.authority_records().expect("they fit");
 

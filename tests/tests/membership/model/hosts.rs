@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use overlay_routing::gossip::{Gossip, GossipConfig, Membership, OwnHost, cluster_id};
+use overlay_routing::gossip::{Gossip, GossipConfig, MembershipConfig, OwnHost, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
@@ -71,24 +71,29 @@ pub(super) fn certify(by: char, terms: Certificate) -> SignedCertificate {
 }
 
 /// A host's membership right after its join.
-pub(super) fn joined(host: u8) -> Membership {
+pub(super) fn joined(host: u8) -> MembershipConfig {
     let certificate = Some(certify('A', terms(host)));
-    Membership { unix_now: NOW, trusted: vec![authority('A').public()], certificate, ..Membership::default() }
+    MembershipConfig {
+        unix_now: NOW,
+        trusted: vec![authority('A').public()],
+        certificate,
+        ..MembershipConfig::default()
+    }
 }
 
 /// The membership that a host's daemon would have saved.
-pub(super) fn saved(gossip: &Gossip) -> Membership {
-    Membership {
+pub(super) fn saved(gossip: &Gossip) -> MembershipConfig {
+    MembershipConfig {
         unix_now: NOW,
         trusted: gossip.trusted().to_vec(),
         certificate: gossip.certificate().cloned(),
         remembered: gossip.records_to_save(),
-        ..Membership::default()
+        ..MembershipConfig::default()
     }
 }
 
 /// Starts a run of a host that claims these prefixes. Each run needs a higher `epoch`.
-pub(super) fn start(host: u8, prefixes: &[Prefix], membership: Membership, epoch: u8, now: Instant) -> Gossip {
+pub(super) fn start(host: u8, prefixes: &[Prefix], membership: MembershipConfig, epoch: u8, now: Instant) -> Gossip {
     let own = OwnHost {
         name: format!("h{host}"),
         endpoints: vec![address(host)],

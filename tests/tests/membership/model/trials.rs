@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_routing::definitions::{Definitions, Edit};
-use overlay_routing::gossip::{Gossip, Introduction};
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
+use overlay_routing::gossip::{Gossip, MemberIntroduction};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::gossip::sites::Trial;
 use stateright::{Model, Property};
@@ -65,8 +65,11 @@ impl Cluster {
         (0..3).for_each(|host| cluster.set_clock(host));
 
         let trial = Trial { until_ms: cluster.wall_ms(0) + TRIAL.as_millis() as u64, before: None };
-        let edit =
-            Edit::Write { key: key(), base: None, content: Content { text: Some("{}".into()), trial: Some(trial) } };
+        let edit = DefinitionEdit::Write {
+            key: key(),
+            base: None,
+            content: Content { text: Some("{}".into()), trial: Some(trial) },
+        };
         let entries = cluster.hosts[0].sign_edits(vec![edit], NOW * 1000).unwrap();
         cluster.hosts[0].commit_definitions(entries, now);
         cluster
@@ -103,7 +106,7 @@ impl Cluster {
         let mut hosts = self.hosts.get_disjoint_mut(pair).unwrap();
         for (host, other) in [(0, 1), (1, 0)] {
             let certificate = hosts[other].certificate().unwrap().clone();
-            hosts[host].introduce(Introduction { certificate, endpoints: vec![addresses[other]] }, self.now);
+            hosts[host].introduce(MemberIntroduction { certificate, endpoints: vec![addresses[other]] }, self.now);
         }
 
         let end = self.now + MEETING;

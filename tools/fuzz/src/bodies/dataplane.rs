@@ -12,7 +12,7 @@ use overlay_dataplane::{
     CompiledPolicy, Conntrack, ConntrackSelector, Engine, EngineLimits, FLOW_BYTES, LocalAddresses, OwnerLocation,
     PacketTables, PeerInfo, RateTable, ReplyBuffer, SaveCursor, SavePass, SavedWhile, Verdict,
 };
-use overlay_routing::address_labels::{HostLabels, Identities};
+use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_routing::fib::Fib;
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::Headers;
@@ -166,20 +166,20 @@ fn check(tables: &PacketTables, origin: Option<PeerIndex>, headers: &Headers, ve
 const LABELS: &str = "allow tcp from role=web to any\nallow any from any to role=db\nreject udp from role=db to role=web\n\
                       default deny\n";
 
-struct Labelled(Identities);
+struct Labelled(AddressLabels);
 
 impl HostResolver for Labelled {
     fn prefixes(&self, _name: &str) -> Option<Vec<Prefix>> {
         None
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.0)
     }
 }
 
 /// One container of each host is known.
-fn identities() -> Identities {
+fn identities() -> AddressLabels {
     let host = |address: [u8; 4], role: &str| {
         let labels = Labels::from([("role".to_owned(), role.to_owned())]);
         Arc::new(HostLabels { addresses: vec![(IpAddr::from(address), Arc::new(labels))] })
@@ -191,7 +191,7 @@ fn identities() -> Identities {
     ];
     let uncertain = ["10.42.2.0/24", "10.42.3.0/24", "fd42:0:0:2::/64"];
     let uncertain = uncertain.map(|text| text.parse().expect("a fixed prefix parses"));
-    Identities::new(hosts.into(), uncertain.to_vec())
+    AddressLabels::new(hosts.into(), uncertain.to_vec())
 }
 
 fn tables(revision: u64, policy: &str) -> PacketTables {

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{
-    CaKey, Issuer, IssuerConfig, JoinContext, JoinDecision, JoinEvent, Joiner, KdfCost, Pending, Token, TokenRequest,
+    CaKey, Issuer, IssuerConfig, JoinContext, JoinDecision, JoinEvent, Joiner, KdfCost, PendingChange, Token,
+    TokenRequest,
 };
 use overlay_wire::gossip::envelope::MAX_SENT_BYTES;
 use overlay_wire::membership::certificate::{certificate_body, decode_certificate_body};
@@ -202,7 +203,7 @@ pub fn issuer(bytes: &[u8]) {
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn store<T>(issuer: &mut Issuer, stored: &mut impl From<Vec<u8>>, pending: Pending<T>) -> T {
+fn store<T>(issuer: &mut Issuer, stored: &mut impl From<Vec<u8>>, pending: PendingChange<T>) -> T {
     *stored = pending.state_bytes().to_vec().into();
     issuer.commit(pending).expect("nothing came between")
 }

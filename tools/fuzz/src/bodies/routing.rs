@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{
-    Gossip, GossipConfig, GossipEvent, Introduction, Membership, OwnHost, StaticMember, Transmit, cluster_id,
+    Gossip, GossipConfig, GossipEvent, MemberIntroduction, MembershipConfig, OwnHost, StaticMember, Transmit,
+    cluster_id,
 };
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
@@ -228,13 +229,13 @@ fn certified_node(index: usize, now: Instant, epoch: u64) -> Gossip {
     };
     let mut gossip = node(index, now, epoch);
     let other = 1 - index;
-    let membership = Membership {
+    let membership = MembershipConfig {
         unix_now: START,
         trusted: vec![ca.public()],
         certificate: Some(certificate(index)),
-        introductions: vec![Introduction { certificate: certificate(other), endpoints: vec![address(other)] }],
+        introductions: vec![MemberIntroduction { certificate: certificate(other), endpoints: vec![address(other)] }],
         is_issuer: index == 0,
-        ..Membership::default()
+        ..MembershipConfig::default()
     };
     gossip.set_members(Vec::new(), now).expect("an empty list is valid");
     gossip.set_membership(membership, now).expect("the fixed membership is valid");

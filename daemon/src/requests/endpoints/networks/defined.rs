@@ -10,7 +10,7 @@ use overlay_director::networks::{
     self, MAX_DEFINED_NETWORKS, NetworkCorrection, NetworkReviewContext, StoredNetwork, defined_networks,
 };
 use overlay_plumbing::PlumbingHandle;
-use overlay_routing::definitions::{Definitions, Edit, Entry};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::networks::NetworkClaim;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
@@ -61,7 +61,7 @@ impl DefinedNetworks {
     /// Makes an edit if one is needed. Otherwise this takes neither the right nor the cluster's lock.
     async fn write(
         &self,
-        needed: impl Fn(&Definitions) -> Result<Option<Edit>, ApiError>,
+        needed: impl Fn(&Definitions) -> Result<Option<DefinitionEdit>, ApiError>,
         note: String,
     ) -> Result<Done, ApiError> {
         let unchanged = Done { changed: false, notes: Vec::new() };
@@ -78,7 +78,7 @@ impl DefinedNetworks {
         self.writer.commit(transaction, &[self], review).await?.into_done()
     }
 
-    fn defining_edit(&self, current: &Definitions, name: &str) -> Result<Option<Edit>, ApiError> {
+    fn defining_edit(&self, current: &Definitions, name: &str) -> Result<Option<DefinitionEdit>, ApiError> {
         let view = self.gossip_view.view.load();
         let Some(network) = view.networks.get(name) else { return Ok(None) };
 
@@ -96,7 +96,7 @@ impl DefinedNetworks {
         Ok(is_needed.then(|| StoredNetwork::define(current, name, &network.options)))
     }
 
-    fn ending_edit(&self, current: &Definitions, name: &str) -> Option<Edit> {
+    fn ending_edit(&self, current: &Definitions, name: &str) -> Option<DefinitionEdit> {
         let view = self.gossip_view.view.load();
         view.networks.definition(name)?;
         let claims = &view.networks.get(name)?.said;
@@ -175,7 +175,7 @@ impl DefinitionArea for DefinedNetworks {
         Box::pin(async { Ok(self.follow_store().await) })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         networks::plain_text(entry, now_ms)
     }
 

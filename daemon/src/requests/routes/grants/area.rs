@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::membership::{GrantDifference, GrantName, GrantObstacle, GrantTable};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::membership::GrantAction;
@@ -57,7 +57,7 @@ impl DefinitionArea for GrantArea {
         })
     }
 
-    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+    fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         entry.text_at(now_ms)?;
         let current = self.member_requests.writer.current();
         if current.current(entry.key()).is_none_or(|winner| winner.id() != entry.id()) {

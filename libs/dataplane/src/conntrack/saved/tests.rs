@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::networks::{ClusterNetworks, NetworkAnnouncement};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 use proptest::prelude::*;
@@ -289,11 +289,11 @@ fn connection_inside_a_network_outlives_a_restart_and_new_ones_are_not_refused_t
     // Both are in it, and the other host has not said so yet.
     let web = NetworkEntry { options: NetworkOptions::default(), blocks: vec![prefix("10.42.1.0/27")] };
     let networks = [("web".to_owned(), web)].into();
-    let own = Announcement { host: None, name: "h1".to_owned(), decides: true, networks };
+    let own = NetworkAnnouncement { host: None, name: "h1".to_owned(), decides: true, networks };
     let local = LocalClaims { name: "h1".to_owned(), prefixes: vec![prefix("10.42.1.0/24")], announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
     let (mut copy, _) = restarted(&world, SavedWhile::Stopped, Duration::ZERO, "", 1024);
-    copy.tables.policy = policy("").with_networks(&Networks::new(&[own], &rib, Vec::new()));
+    copy.tables.policy = policy("").with_networks(&ClusterNetworks::new(&[own], &rib, Vec::new()));
     let mut data = segment(A, 1, B, 80, ACK, 1001, 5001, 0);
     let mut syn = segment(A, 2, B, 80, SYN, 1000, 0, 0);
     assert_eq!(copy.out(&mut data), Verdict::Forward(H2));

@@ -1,6 +1,6 @@
 //! A client in several networks, and a service with instances in several.
 
-use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::networks::{ClusterNetworks, NetworkAnnouncement};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_wire::gossip::NetworkEntry;
 
@@ -15,8 +15,11 @@ fn host(rules: &str, backends: &[&str], links: &[&str]) -> Host {
     let networks = [("back".to_owned(), NetworkEntry { options: Default::default(), blocks })].into();
     let local = LocalClaims { name: "h1".to_owned(), prefixes: vec![prefix("10.42.0.0/16")], announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
-    let networks =
-        Networks::new(&[Announcement { host: None, name: "h1".to_owned(), decides: true, networks }], &rib, Vec::new());
+    let networks = ClusterNetworks::new(
+        &[NetworkAnnouncement { host: None, name: "h1".to_owned(), decides: true, networks }],
+        &rib,
+        Vec::new(),
+    );
 
     let mut host = Host::new(backends, &FrontendOptions::default());
     host.world.tables.policy = policy(rules).with_networks(&networks);

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use overlay_control::api::{EntryPointKind, PublishedPort};
 use overlay_dataplane::OpenPort;
 use overlay_definitions::stored::StoredText;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_services::catalogue::CatalogueService;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public, TrafficPolicy};
@@ -21,7 +21,7 @@ use crate::exposure::report::ForwardedPort;
 pub(crate) struct HostedPort {
     pub(crate) port: ForwardedPort,
     /// For a public address, the host that announces it or might.
-    pub(crate) host: Owner,
+    pub(crate) host: PrefixOwner,
     /// The hosts to show.
     pub(crate) shown_hosts: Vec<String>,
     /// Why it does not answer at the moment.
@@ -78,7 +78,7 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &Public) -> Vec<
         let found = cluster.context.edge.addresses.iter().find(|it| it.address == *address && it.name == name);
         let announcer = found.and_then(|it| it.announcer.as_ref());
         let candidate = announcer.or(public.hosts.first()).and_then(|name| cluster.host_named(name));
-        let host = candidate.map_or(Owner::Local, |(owner, _)| owner);
+        let host = candidate.map_or(PrefixOwner::Local, |(owner, _)| owner);
         let mask = cluster.hosts[&host].numbered(3, *address).filter(|_| public.traffic != TrafficPolicy::Local);
 
         let mut add = |number, protocol, targets| {
@@ -136,7 +136,7 @@ fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
 
 impl HostedPort {
     /// What tells it from every other port, in any state of the cluster.
-    pub(crate) fn identity(&self) -> (EntryPointKind, SocketAddr, u8, Option<Owner>) {
+    pub(crate) fn identity(&self) -> (EntryPointKind, SocketAddr, u8, Option<PrefixOwner>) {
         (
             self.port.kind,
             self.port.at,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::api::EntryPointKind;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
 
 use super::{ClusterModel, FlowParty, FlowPartyKind};
@@ -18,7 +18,7 @@ pub(crate) struct TunnelSource {
     pub(crate) kind: EntryPointKind,
     pub(crate) name: String,
     pub(crate) prefix: Prefix,
-    pub(crate) host: Owner,
+    pub(crate) host: PrefixOwner,
     pub(crate) role: FlowPartyKind,
     /// Whether it speaks GRE or IPIP.
     pub(crate) is_plain: bool,
@@ -39,7 +39,7 @@ impl TunnelSource {
             key: None,
             networks: BTreeSet::new(),
         };
-        let announced: Vec<(Prefix, Owner)> = cluster.announced().collect();
+        let announced: Vec<(Prefix, PrefixOwner)> = cluster.announced().collect();
         let mut tunnels = Vec::new();
 
         for (name, known) in cluster.state.devices.by_name.iter().filter(|(_, it)| it.state == DeviceState::Active) {
@@ -60,7 +60,7 @@ impl TunnelSource {
         for (owner, report) in cluster.hosts.iter().filter_map(|(owner, host)| Some((*owner, host.report?))) {
             let own = &cluster.context.host.config.node.announce;
             let of_host = announced.iter().filter(|(_, host)| *host == owner).map(|(prefix, _)| prefix);
-            let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == Owner::Local)));
+            let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == PrefixOwner::Local)));
             for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {
                 let is_announced = of_host.iter().any(|wider| !wider.is_default_route() && wider.covers(&prefix));
                 let role = if is_announced { FlowPartyKind::Spoke } else { FlowPartyKind::Foreign };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_dataplane::{DecidedBy, DefaultReason};
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
 
 use super::{ExposureSurvey, SampleFlow, SampleVerdict};
@@ -120,7 +120,7 @@ impl ClusterModel<'_> {
             verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
         }
         // Outside the overlay, the port sees an address of the caller's host.
-        let addresses_of = |owner: Option<Owner>| {
+        let addresses_of = |owner: Option<PrefixOwner>| {
             let report = owner.and_then(|owner| self.hosts[&owner].report);
             report.into_iter().flat_map(|report| report.addresses.iter().copied())
         };

@@ -10,7 +10,7 @@ use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
 use overlay_dataplane::policy::{LookupVerdict, SITE_PORTS, UNNAMED};
 use overlay_dataplane::{DecidedBy, DefaultReason};
 use overlay_routing::fib::Fib;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol::{TCP, UDP};
 use overlay_wire::policy::{Action, Selector};
@@ -170,7 +170,7 @@ impl ExposureSurvey<'_> {
 
         let mut groups: HashMap<AllowedTraffic, (Vec<String>, Vec<usize>)> = HashMap::new();
         for (at, to) in parties.iter().enumerate().filter(|(_, to)| from.has_path_to(**to)) {
-            if detail == SurveyDetail::OwnContainers && to.host != Some(Owner::Local) {
+            if detail == SurveyDetail::OwnContainers && to.host != Some(PrefixOwner::Local) {
                 continue;
             }
             for (access, flow, verdict) in
@@ -318,7 +318,7 @@ impl ExposureSurvey<'_> {
         from: FlowParty,
         whole: Prefix,
         role: FlowPartyKind,
-        host: Option<Owner>,
+        host: Option<PrefixOwner>,
     ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         if !from.has_path_to(FlowParty { address: whole.addr(), host, role }) {

@@ -1,6 +1,6 @@
 //! Tests of files and commands that change services, in a range so small that names collide.
 
-use overlay_routing::definitions::{Definitions, Edit, Import};
+use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_services::catalogue::{HostPresence, HostPublication};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content};
@@ -72,7 +72,7 @@ impl Cluster {
         let review = self.review(changes, source);
         assert_eq!(review.faults, []);
         for edit in &review.edits {
-            let Edit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
+            let DefinitionEdit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
             self.insert(key.clone(), content.clone());
         }
         review.edits.len()
@@ -80,7 +80,7 @@ impl Cluster {
 
     fn insert(&mut self, key: Key, content: Content) {
         let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
-        self.store.import([Import { key, rank: self.now_ms, content, author }], self.now_ms);
+        self.store.import([ImportedVersion { key, rank: self.now_ms, content, author }], self.now_ms);
     }
 }
 

@@ -21,7 +21,8 @@ fn document_has_definitions_only_for_older_members_and_its_echo_is_no_news() {
     let keys = Vec::from_iter(sites::parse(&cluster.plan().published).into_keys());
     assert_eq!(keys, [(Subject::Presence, String::new())]);
 
-    let document = cluster.plan_with(&GossipInputs { mirror: Mirror::All, ..cluster.gossip_inputs() }).plan.published;
+    let document =
+        cluster.plan_with(&GossipInputs { mirror: MirrorScope::All, ..cluster.gossip_inputs() }).plan.published;
     assert_eq!(sites::parse(&document).len(), 4);
 
     cluster.planner.handle_parts(OLDER, &document);
@@ -47,7 +48,8 @@ fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     let mut cluster = Cluster::new();
     cluster.write(Subject::Site, "s.test", r#"{"min_tls":1.3,"to":"a"}"#, None).unwrap();
 
-    let document = cluster.plan_with(&GossipInputs { mirror: Mirror::All, ..cluster.gossip_inputs() }).plan.published;
+    let document =
+        cluster.plan_with(&GossipInputs { mirror: MirrorScope::All, ..cluster.gossip_inputs() }).plan.published;
     cluster.planner.handle_parts(OLDER, &document);
     assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 

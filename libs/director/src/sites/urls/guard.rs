@@ -8,7 +8,7 @@ use overlay_routes::backend_url::{ForbiddenAddress, check_address, final_address
 use overlay_routes::names::is_below;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::definition::Kind;
 use overlay_wire::edge::Public;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
@@ -160,7 +160,7 @@ impl<'a> UrlGuard<'a> {
             let member = self.here.view.members.iter().find(|member| member.name == host);
             // A member could close any server's port by claiming its address, so it must have proven that one.
             let is_its_own = |member: &&MemberView| match self.here.view.rib.owner(address) {
-                Some(owner) if self.is_in_pool(address) => owner == Owner::Member(member.host),
+                Some(owner) if self.is_in_pool(address) => owner == PrefixOwner::Member(member.host),
                 _ => address.is_loopback() || member.validated_source.is_some_and(|source| source.ip() == address),
             };
             ports.extend(member.filter(is_its_own).map(|member| member.stream_port));

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, EndClass, FlowTuple};
-use overlay_routing::address_labels::{HostLabels, Identities};
+use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule, RuleOptions, Selector};
@@ -34,14 +34,14 @@ fn hosts(name: &str) -> Option<Vec<Prefix>> {
 const AWAITED: [&str; 2] = ["10.42.1.6", "fd42:0:0:1::6"];
 
 /// The same, with labels of two containers and of the host.
-struct Known(Identities);
+struct Known(AddressLabels);
 
 impl HostResolver for Known {
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         hosts(name)
     }
 
-    fn identities(&self) -> Option<&Identities> {
+    fn identities(&self) -> Option<&AddressLabels> {
         Some(&self.0)
     }
 }
@@ -55,7 +55,7 @@ fn known() -> Known {
     let own = host(&["10.42.1.1", "10.42.1.4", "10.42.1.5", "fd42:0:0:1::4"]);
     let hosts = [(None, own), (Some(HostId([2; 16])), host(&["10.42.2.5"]))];
     let awaited = AWAITED.map(|address| Prefix::host(address.parse().unwrap()));
-    Known(Identities::new(hosts.into(), awaited.to_vec()))
+    Known(AddressLabels::new(hosts.into(), awaited.to_vec()))
 }
 
 fn script_of(set: &PolicySet) -> String {
@@ -584,7 +584,7 @@ fn one_more_container_changes_as_much_of_a_long_policy_as_of_a_short_one_and_all
         let rules: Vec<String> = (0..rules).map(|n| format!("allow tcp/80 from app=a{} to any", n / 2)).collect();
         let labels = |n: u8| Arc::new(Labels::from([("app".to_owned(), format!("a{}", n / 3))]));
         let addresses = (0..containers).map(|n| (IpAddr::from([10, 42, 1, n + 2]), labels(n))).collect();
-        let known = Known(Identities::new([(None, Arc::new(HostLabels { addresses }))].into(), Vec::new()));
+        let known = Known(AddressLabels::new([(None, Arc::new(HostLabels { addresses }))].into(), Vec::new()));
         script(&config, &HostPolicy::new(&rules.join("\n").parse().unwrap(), &known, &config.own_prefixes))
     };
     let changes =

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberIntroduction, MembershipConfig};
 use overlay_routing::identity::IdentityPublic;
 use overlay_routing::membership::{
-    Issuer, IssuerError, JoinContext, JoinDecision, JoinEvent, Joiner, Pending, TokenRequest, ca_id,
+    Issuer, IssuerError, JoinContext, JoinDecision, JoinEvent, Joiner, PendingChange, TokenRequest, ca_id,
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
@@ -126,7 +126,7 @@ impl AuthorityCluster {
 
     pub(super) fn change_issuer(
         &mut self,
-        change: impl FnOnce(&Issuer, &[HostId]) -> Result<Pending<Vec<Record>>, IssuerError>,
+        change: impl FnOnce(&Issuer, &[HostId]) -> Result<PendingChange<Vec<Record>>, IssuerError>,
     ) -> Step {
         let revoked = Vec::from_iter(self.listen().revoked().iter().copied());
         let pending = change(&self.world.issuer, &revoked).expect("the scenario keeps the order of a rotation");
@@ -207,23 +207,23 @@ impl AuthorityCluster {
         let Some(gossip) = self.world.nodes[host].engine() else { return Ok(()) };
         let members = gossip.members();
         let introductions = members.iter().filter_map(|member| {
-            Some(Introduction {
+            Some(MemberIntroduction {
                 certificate: member.authority.certificate()?.clone(),
                 endpoints: member.candidates.clone(),
             })
         });
-        let saved = Membership {
+        let saved = MembershipConfig {
             trusted: gossip.trusted().to_vec(),
             certificate: gossip.certificate().cloned(),
             introductions: introductions.collect(),
             remembered: gossip.records_to_save(),
             is_issuer: host == self.issuer_host,
-            ..Membership::default()
+            ..MembershipConfig::default()
         };
         self.crashes += 1;
         self.world.apply(Fault::Crash(host, Damage::None))?;
         self.world.run_for(RESTART_TIME)?;
-        self.boot(host, Membership { unix_now: self.unix(), ..saved })
+        self.boot(host, MembershipConfig { unix_now: self.unix(), ..saved })
     }
 
     /// Runs until nobody is joining, and all rightful hosts have the same records and satisfy a condition.
@@ -261,7 +261,7 @@ impl AuthorityCluster {
         self.world.base + self.world.now()
     }
 
-    fn boot(&mut self, host: usize, saved: Membership) -> Step {
+    fn boot(&mut self, host: usize, saved: MembershipConfig) -> Step {
         self.world.nodes[host].role = Role::Dead;
         self.world.nodes[host].disk.membership = Some(saved);
         self.world.apply(Fault::Boot(host))?;
@@ -283,7 +283,7 @@ impl AuthorityCluster {
         gossip
     }
 
-    fn commit<T>(&mut self, pending: Pending<T>) -> T {
+    fn commit<T>(&mut self, pending: PendingChange<T>) -> T {
         self.world.issuer.commit(pending).expect("nobody else changes the issuer")
     }
 
@@ -339,12 +339,12 @@ impl AuthorityCluster {
             Some(JoinEvent::Admitted(admission)) => {
                 let Admission { ca, other_ca, certificate, issuer, endpoints, .. } = *admission;
                 let keys = [ca].into_iter().chain(other_ca).filter_map(|key| IdentityPublic::from_bytes(&key).ok());
-                let joined = Membership {
+                let joined = MembershipConfig {
                     unix_now: self.unix(),
                     trusted: keys.collect(),
                     certificate: Some(certificate),
-                    introductions: vec![Introduction { certificate: issuer, endpoints }],
-                    ..Membership::default()
+                    introductions: vec![MemberIntroduction { certificate: issuer, endpoints }],
+                    ..MembershipConfig::default()
                 };
                 self.joins += 1;
                 self.boot(host, joined)

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use overlay_routing::gossip::{Gossip, Membership};
+use overlay_routing::gossip::{Gossip, MembershipConfig};
 use overlay_routing::membership::ca_id;
-use overlay_routing::ownership::Owner;
+use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::CaId;
@@ -89,7 +89,7 @@ impl View {
 pub(super) struct Host {
     number: u8,
     memory: Memory,
-    joined: Membership,
+    joined: MembershipConfig,
     recovery_key: CaId,
     letters: BTreeMap<CaId, char>,
     numbers: BTreeMap<HostId, u8>,
@@ -107,7 +107,7 @@ impl Host {
         }
     }
 
-    fn start(&self, membership: Membership, now: Instant) -> Gossip {
+    fn start(&self, membership: MembershipConfig, now: Instant) -> Gossip {
         start(self.number, &[subnet(self.number)], membership, 1, now)
     }
 
@@ -128,7 +128,7 @@ impl Host {
             view.members.insert(self.numbers[&member.host], (key, member.host_record.is_some()));
         }
         view.owner = match gossip.rib().owner(subnet(5).addr()) {
-            Some(Owner::Member(host)) => Some(self.numbers[&host]),
+            Some(PrefixOwner::Member(host)) => Some(self.numbers[&host]),
             _ => None,
         };
     }
@@ -174,7 +174,7 @@ impl Machine for Host {
                 }
                 let remembered = newest.values().cloned().collect();
                 gossip = self.start(
-                    Membership { trusted: pinned.clone(), certificate: None, remembered, ..self.joined.clone() },
+                    MembershipConfig { trusted: pinned.clone(), certificate: None, remembered, ..self.joined.clone() },
                     now,
                 );
             } else {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use overlay_routing::gossip::Membership;
-use overlay_routing::membership::{Issuer, IssuerError, Pending, RecoveryKey};
+use overlay_routing::gossip::MembershipConfig;
+use overlay_routing::membership::{Issuer, IssuerError, PendingChange, RecoveryKey};
 use overlay_wire::gossip::{Grant, Record, RecordKind};
 use overlay_wire::membership::{AuthorityBody, Certificate, Serial, SignedCertificate};
 use rand_chacha::ChaCha8Rng;
@@ -62,7 +62,7 @@ impl Message {
     }
 }
 
-fn commit<T>(issuer: &mut Issuer, change: impl FnOnce(&Issuer) -> Result<Pending<T>, IssuerError>) -> T {
+fn commit<T>(issuer: &mut Issuer, change: impl FnOnce(&Issuer) -> Result<PendingChange<T>, IssuerError>) -> T {
     issuer.commit(change(issuer).unwrap()).unwrap()
 }
 
@@ -108,7 +108,7 @@ fn of_thief() -> Vec<(Message, Vec<Record>)> {
 /// The records with which a host shows a certificate and claims the subnet of h5.
 fn claim(host: u8, certificate: SignedCertificate, epoch: u8) -> Vec<Record> {
     let trusted = vec![authority('A').public(), authority('B').public()];
-    let membership = Membership { trusted, certificate: Some(certificate), ..joined(host) };
+    let membership = MembershipConfig { trusted, certificate: Some(certificate), ..joined(host) };
     let gossip = start(host, &[subnet(5)], membership, epoch, Instant::now());
     let of_kind = |kind| gossip.records().find(|record| record.key.kind == kind).unwrap().clone();
     vec![of_kind(RecordKind::CERTIFICATE), of_kind(RecordKind::HOST)]

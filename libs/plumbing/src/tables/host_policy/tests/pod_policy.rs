@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_dataplane::PublishedPortTable;
 use overlay_dataplane::policy::KubernetesNode;
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
-use overlay_routing::networks::Networks;
+use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::kubernetes::policy::{Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier};
 use proptest::collection::vec;
 use proptest::option;
@@ -96,7 +96,7 @@ proptest! {
         let pod_policy = Arc::new(pod_policy_of(policies, &APPS));
         let node = KubernetesNode { pods: config.own_prefixes.clone(), addresses: own_addresses() };
         let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(pod_policy.clone()));
-        let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &Networks::default());
+        let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &ClusterNetworks::default());
         let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&pod_policy, &own_addresses())));
         let mut seen = HashSet::new();
         for (pod, dst, protocol, port) in flows {
@@ -139,7 +139,7 @@ proptest! {
 }
 
 fn with_pod_policy(pod_policy: &CompiledPodPolicy) -> HostPolicy {
-    HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default())
+    HostPolicy::of_node(&PolicySet::default(), &known(), &[], &ClusterNetworks::default())
         .with_gates(pod_policy, &own_addresses())
 }
 
@@ -148,7 +148,7 @@ fn policies_that_restrict_no_pod_here_change_nothing() {
     let pod_policy = pod_policy_of(vec![network_policy("elsewhere", Some(Vec::new()), Some(Vec::new()))], &[Some("a")]);
     assert_eq!(
         with_pod_policy(&pod_policy),
-        HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default())
+        HostPolicy::of_node(&PolicySet::default(), &known(), &[], &ClusterNetworks::default())
     );
     assert!(!script(&config(Path::new("/nowhere")), &with_pod_policy(&pod_policy)).contains("network policy"));
 }
