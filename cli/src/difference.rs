@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_definitions::{Definition, file};
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 use serde::Serialize;
 
 use crate::output::{CliError, Output};
@@ -46,7 +46,7 @@ impl std::fmt::Display for DiffLine {
 }
 
 /// Compares two versions of a definition as TOML, without their secrets.
-pub(crate) fn of_definition(key: &Key, old: Option<&Definition>, new: Option<&Definition>) -> Vec<DiffLine> {
+pub(crate) fn of_definition(key: &DefinitionId, old: Option<&Definition>, new: Option<&Definition>) -> Vec<DiffLine> {
     let show = |version: Option<&Definition>| version.map(|definition| file::show(key, definition)).unwrap_or_default();
     let mut lines = of_texts(&show(old), &show(new));
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use overlay_wire::Encapsulation;
-use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
+use overlay_wire::policy::{DefaultPolicy, FilterRule, PolicySet};
 use toml::de::DeTable;
 
 use crate::endpoint::ConfiguredEndpoint;
@@ -100,7 +100,7 @@ pub(crate) struct RawMemberSettings {
 pub(crate) struct RawPolicy {
     pub(crate) place: Option<FileLocation>,
     pub(crate) default: RawValue<DefaultPolicy>,
-    pub(crate) rules: RawList<Rule>,
+    pub(crate) rules: RawList<FilterRule>,
 }
 
 const INLINE_SECRET: &str = "secrets are never written in the configuration";

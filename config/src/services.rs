@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::service::{Definition, Registration, is_service_name};
+use overlay_wire::service::{Registration, ServiceDefinition, is_service_name};
 
 use crate::origin::ValueOrigins;
 use crate::reader::{TomlSection, TomlSource, expect};
@@ -21,7 +21,7 @@ pub(crate) fn read(
             source.problem(section.place.clone(), &section.path, "not a valid service name".to_owned(), expect::NAME);
             continue;
         }
-        let Some(definition) = section.spec::<Definition>(source, toml::Table::new()) else { continue };
+        let Some(definition) = section.spec::<ServiceDefinition>(source, toml::Table::new()) else { continue };
         match definition.value.check() {
             Ok(()) => {
                 origins.insert_written(&format!("service.{name}"), definition.place, []);

@@ -8,7 +8,7 @@ use overlay_control::api::ProxyTables;
 use overlay_director::ProxyRequirements;
 use overlay_director::sites::{SavedSites, SiteCheckpoint, SitePlanner, SitesPlan};
 use overlay_wire::HostId;
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -45,7 +45,7 @@ impl SiteState {
     pub(crate) fn open(
         directory: &Arc<StateDir>,
         definitions: &DefinitionState,
-        own: &Author,
+        own: &VersionAuthor,
     ) -> Result<(Self, SiteCheckpoint), StateFileError> {
         let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as SelectorObject;
 use overlay_wire::Prefix;
-use overlay_wire::edge::{AddressRange, Exit, MAX_HOSTS, MAX_RANGES};
+use overlay_wire::edge::{AddressRange, EgressSpec, MAX_HOSTS, MAX_RANGES};
 use overlay_wire::kubernetes::PodEgress;
-use overlay_wire::kubernetes::policy::{LabelSelector, Namespaces, Operator, PodSet, Requirement};
+use overlay_wire::kubernetes::policy::{LabelOperator, LabelRequirement, LabelSelector, NamespaceSelector, PodSet};
 use serde::Deserialize as _;
 use serde::de::Error as _;
 use serde_json::Value;
@@ -90,13 +90,16 @@ impl EgressRule {
         let pods = selector(&spec["podSelector"])?.unwrap_or_default();
         let (to, except) = (ranges(spec, "destinations"), ranges(spec, "except"));
         // Dropping an unreadable list can only widen the rule's destinations, never narrow them.
-        let closed =
-            Exit { to: to.clone().unwrap_or_default(), except: except.clone().unwrap_or_default(), ..Exit::default() };
+        let closed = EgressSpec {
+            to: to.clone().unwrap_or_default(),
+            except: except.clone().unwrap_or_default(),
+            ..EgressSpec::default()
+        };
         let exit = to.and(except).and_then(|_| open(spec, closed.clone())).unwrap_or_else(|why| {
             diagnostics.push(ObjectDiagnostic::NoGateway(why));
             closed
         });
-        let pods = PodSet { namespaces: Namespaces::Selected(namespaces), pods };
+        let pods = PodSet { namespaces: NamespaceSelector::Selected(namespaces), pods };
         Ok(Self { created: created(object), entry: PodEgress { pods, exit } })
     }
 }
@@ -117,7 +120,7 @@ pub(crate) fn created(object: &Value) -> String {
 }
 
 /// Gives an exit its addresses and gateways.
-fn open(spec: &Value, mut exit: Exit) -> Result<Exit, String> {
+fn open(spec: &Value, mut exit: EgressSpec) -> Result<EgressSpec, String> {
     let parse = |text: &str| text.parse().map_err(|_| malformed("addresses", text, "an address"));
     exit.addresses = texts(&spec["addresses"]).map(parse).collect::<Result<_, _>>()?;
     exit.gateways = texts(&spec["gateways"]).map(host_name).collect();
@@ -144,15 +147,16 @@ fn malformed(field: &str, text: &str, expected: &str) -> String {
 pub(crate) fn selector(value: &Value) -> serde_json::Result<Option<LabelSelector>> {
     let Some(given) = Option::<SelectorObject>::deserialize(value)? else { return Ok(None) };
     let labels = given.match_labels.into_iter().flatten();
-    let mut all: Vec<_> =
-        labels.map(|(key, value)| Requirement { key, operator: Operator::In, values: [value].into() }).collect();
+    let mut all: Vec<_> = labels
+        .map(|(key, value)| LabelRequirement { key, operator: LabelOperator::In, values: [value].into() })
+        .collect();
     for expression in given.match_expressions.into_iter().flatten() {
         let values: BTreeSet<String> = expression.values.into_iter().flatten().collect();
-        let operator = Operator::deserialize(Value::String(expression.operator))?;
-        if matches!(operator, Operator::In | Operator::NotIn) == values.is_empty() {
+        let operator = LabelOperator::deserialize(Value::String(expression.operator))?;
+        if matches!(operator, LabelOperator::In | LabelOperator::NotIn) == values.is_empty() {
             return Err(serde_json::Error::custom("the operators In and NotIn need values, and the others take none"));
         }
-        all.push(Requirement { key: expression.key, operator, values });
+        all.push(LabelRequirement { key: expression.key, operator, values });
     }
     Ok(Some(LabelSelector(all)))
 }

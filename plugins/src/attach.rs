@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_control::api::{ApiError, EndpointInfo, EndpointLease, EndpointState};
 use overlay_control::codes::Code;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::netlink::{IpRuleSelector, NamespaceChange, NamespaceRoute, RtnetlinkClient, everything};
@@ -130,7 +130,7 @@ pub(crate) fn endpoint_of(lease: &EndpointLease) -> EndpointInfo {
         netns: String::new(),
         owner: None,
         network: lease.network.clone(),
-        labels: Labels::new(),
+        labels: LabelSet::new(),
         names: Vec::new(),
     }
 }

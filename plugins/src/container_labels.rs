@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
 use overlay_wire::policy::{Selector, is_label, project};
 
@@ -40,8 +40,8 @@ pub(crate) fn counts(key: &str) -> bool {
 }
 
 /// The labels by which rules name a container's compose project and service.
-pub(crate) fn of_project(container: &BTreeMap<String, String>) -> Labels {
-    let [Some(name), Some(service)] = PROJECT_KEYS.map(|key| container.get(key)) else { return Labels::new() };
+pub(crate) fn of_project(container: &BTreeMap<String, String>) -> LabelSet {
+    let [Some(name), Some(service)] = PROJECT_KEYS.map(|key| container.get(key)) else { return LabelSet::new() };
     let selectors = [None, Some(service.as_str())].into_iter().filter_map(|service| project::selector(name, service));
     selectors.filter_map(|it| if let Selector::Label { key, value } = it { Some((key, value)) } else { None }).collect()
 }
@@ -60,7 +60,7 @@ fn is_reserved(key: &str) -> bool {
 
 /// Returns the labels that rules can match: those from the driver's options, the container's own that a rule can name, and its project.
 /// For each of these that does not fit, it returns the reason.
-pub(crate) fn for_rules(options: &Labels, container: &BTreeMap<String, String>) -> (Labels, Vec<String>) {
+pub(crate) fn for_rules(options: &LabelSet, container: &BTreeMap<String, String>) -> (LabelSet, Vec<String>) {
     let (mut labels, mut left_out) = (options.clone(), Vec::new());
     let mut used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
     let of_project = of_project(container);
@@ -97,12 +97,12 @@ mod tests {
         let seen = |more: &[(&str, &str)]| {
             let mut labels = BTreeMap::from_iter(built.clone().into_iter().chain(map(more)));
             leave_out_image(&mut labels, &built);
-            for_rules(&Labels::new(), &labels).0
+            for_rules(&LabelSet::new(), &labels).0
         };
 
         let expected = map(&[("overlay.project", "shop"), ("overlay.project.shop", "web")]);
         assert_eq!(seen(&[("com.docker.compose.container-number", "1")]), expected);
-        assert_eq!(seen(&[("overlay.project", "bank")]), Labels::new());
+        assert_eq!(seen(&[("overlay.project", "bank")]), LabelSet::new());
     }
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
         let (labels, left_out) = for_rules(&map(&[("role", "db")]), &run);
         assert_eq!((labels, left_out), (map(&[("role", "db"), ("tier", "1")]), Vec::new()));
         let many: BTreeMap<String, String> = (0..200).map(|n| (format!("k{n:02}"), "v".to_owned())).collect();
-        let (labels, left_out) = for_rules(&Labels::new(), &many);
+        let (labels, left_out) = for_rules(&LabelSet::new(), &many);
         assert_eq!((labels.len(), left_out.len()), (MAX_LABELS, 200 - MAX_LABELS));
         overlay_wire::gossip::identities::check_labels(&labels).unwrap();
     }

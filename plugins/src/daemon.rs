@@ -12,7 +12,7 @@ use overlay_control::api::{
     PortSelector, PublishRequest, PublishedPort, RememberedAddress, ServiceInfo, call,
 };
 use overlay_control::{Call, Code, ControlClient, ControlError};
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 
 use crate::attach::{Namespace, RoutePlan, RouteQuery};
 use crate::dns_names;
@@ -211,7 +211,7 @@ impl DaemonSession {
     }
 
     /// Gives an endpoint the labels that it was prepared without.
-    pub(crate) fn label(&mut self, endpoint: &str, labels: Labels) -> Result<(), ControlError> {
+    pub(crate) fn label(&mut self, endpoint: &str, labels: LabelSet) -> Result<(), ControlError> {
         let change = LabelChange { endpoint: endpoint.to_owned(), set: labels, remove: Vec::new() };
         self.call(call::EndpointLabel(change)).map(drop)
     }

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use overlay_wire::service::claim::FOREIGN_GUARDS_META;
 use overlay_wire::service::claim::SiteClaim;
-use overlay_wire::service::{CheckSpec, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
+use overlay_wire::service::{CheckProbe, CheckSpec, HTTP2_META, MESH_META, Registration, TimeSpan, UDP_META};
 
 use self::sites::{SiteFields, ValidService};
 use crate::foreign_guards;
@@ -42,8 +42,8 @@ pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
 /// The interval and timeout of a container's checks.
-const INTERVAL: Span = Span::from_secs(2);
-const TIMEOUT: Span = Span::from_secs(1);
+const INTERVAL: TimeSpan = TimeSpan::from_secs(2);
+const TIMEOUT: TimeSpan = TimeSpan::from_secs(1);
 
 /// The services that a container declares.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -186,16 +186,16 @@ fn checks(fields: &BTreeMap<&str, &str>, at: SocketAddr, is_tcp: bool) -> Result
     if let Some(page) = fields.get("check.http") {
         let (port, path) =
             page.split_once('/').ok_or_else(|| bad(fields, "check.http", "write it as /healthz or 8081/healthz"))?;
-        probes.push(Probe::Http(format!("http://{}/{path}", at_port("check.http", port)?)));
+        probes.push(CheckProbe::Http(format!("http://{}/{path}", at_port("check.http", port)?)));
     }
     if let Some(port) = fields.get("check.tcp") {
-        probes.push(Probe::Tcp(at_port("check.tcp", if *port == "true" { "" } else { port })?));
+        probes.push(CheckProbe::Tcp(at_port("check.tcp", if *port == "true" { "" } else { port })?));
     }
     if let Some(ttl) = fields.get("check.ttl") {
-        probes.push(Probe::Ttl(span(fields, "check.ttl", ttl)?));
+        probes.push(CheckProbe::Ttl(span(fields, "check.ttl", ttl)?));
     }
     match fields.get("check") {
-        None if probes.is_empty() && is_tcp => probes.push(Probe::Tcp(at)),
+        None if probes.is_empty() && is_tcp => probes.push(CheckProbe::Tcp(at)),
         None => {}
         Some(&"none") if probes.is_empty() => {}
         Some(_) => return Err(bad(fields, "check", "it is `none`, without any other check, or left out")),
@@ -209,7 +209,7 @@ fn number<T: FromStr>(fields: &BTreeMap<&str, &str>, key: &str, text: &str) -> R
     text.parse().map_err(|_| bad(fields, key, "there is no such number"))
 }
 
-fn span(fields: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<Span, String> {
+fn span(fields: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<TimeSpan, String> {
     text.parse().map_err(|_| bad(fields, key, "write it as 500ms, 2s or 1m"))
 }
 
@@ -236,7 +236,7 @@ mod tests {
         let found = asked(&[("overlay.service.name", "web"), ("overlay.service.port", "8080"), ("other", "x")]);
         let [web] = &found.instances[..] else { panic!("{found:?}") };
         assert_eq!((web.service.as_str(), web.id.as_str(), web.port, web.weight), ("web", "web-c0ffee", 8080, 1));
-        assert_eq!(web.checks[0].probe, Probe::Tcp("10.42.1.4:8080".parse().unwrap()));
+        assert_eq!(web.checks[0].probe, CheckProbe::Tcp("10.42.1.4:8080".parse().unwrap()));
         assert_eq!(asked(&[("role", "web")]), DeclaredServices::default());
     }
 
@@ -256,10 +256,10 @@ mod tests {
         ]);
         let [web, dns, job] = &found.instances[..] else { panic!("{found:?}") };
         assert_eq!((web.id.as_str(), web.weight, web.tags.join("+").as_str()), ("web-c0ffee-1", 5, "v1+blue"));
-        assert_eq!(web.checks[0].probe, Probe::Http("http://10.42.1.4:8080/healthz".into()));
-        assert_eq!(web.checks[0].timeout, Span::from_millis(500));
+        assert_eq!(web.checks[0].probe, CheckProbe::Http("http://10.42.1.4:8080/healthz".into()));
+        assert_eq!(web.checks[0].timeout, TimeSpan::from_millis(500));
         assert!(dns.checks.is_empty() && dns.port == 53);
-        assert_eq!(job.checks[0].probe, Probe::Ttl(Span::from_secs(30)));
+        assert_eq!(job.checks[0].probe, CheckProbe::Ttl(TimeSpan::from_secs(30)));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
 use overlay_control::api::{TicketInfo, caller_key};
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -57,7 +57,7 @@ struct TicketResolution {
 #[derive(Debug)]
 pub(crate) struct Ticket {
     address: IpAddr,
-    pub(crate) side: Side,
+    pub(crate) side: MeshSide,
     resolution: ArcSwapOption<TicketResolution>,
     /// Held during a lookup, so that a burst of requests causes only one.
     lookup_lock: tokio::sync::Mutex<()>,
@@ -81,7 +81,7 @@ pub(crate) struct ResolvedTicket {
 impl TicketStore {
     /// The ticket at an address; `None` for any other address.
     pub(crate) fn get(&self, address: IpAddr, now_ms: u64) -> Option<Arc<Ticket>> {
-        let side = Side::of(address)?;
+        let side = MeshSide::of(address)?;
         let table = &mut *self.table.lock();
 
         if table.new_since_sweep >= MAX_NEW {
@@ -105,7 +105,7 @@ impl TicketStore {
     /// A ticket's meaning, if it is known and current.
     pub(crate) fn known(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
         let resolution = ticket.resolution.load_full()?;
-        if ticket.side == Side::Server && resolution.filter_generation != self.filter_generation.load(Relaxed) {
+        if ticket.side == MeshSide::Server && resolution.filter_generation != self.filter_generation.load(Relaxed) {
             return None;
         }
 
@@ -132,7 +132,7 @@ impl TicketStore {
             return Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution: first, is_last: true });
         }
 
-        if ticket.side == Side::Server {
+        if ticket.side == MeshSide::Server {
             ticket.pool.get_or_init(|| self.local_pools.for_ticket(&info.called_name, info.called));
         }
 
@@ -156,7 +156,7 @@ impl TicketStore {
 }
 
 impl Ticket {
-    fn new(address: IpAddr, side: Side) -> Self {
+    fn new(address: IpAddr, side: MeshSide) -> Self {
         Self {
             address,
             side,
@@ -187,7 +187,7 @@ impl ResolvedTicket {
 
     /// The name under which requests that a rule sends to a service are counted.
     pub(crate) fn service<'a>(&'a self, routed_to: &'a str) -> &'a str {
-        if self.ticket.side == Side::Server { &self.info().called_name } else { routed_to }
+        if self.ticket.side == MeshSide::Server { &self.info().called_name } else { routed_to }
     }
 
     /// The counters of this client's requests to that service.
@@ -232,29 +232,29 @@ pub(crate) mod tests {
         });
     }
 
-    fn ticket(tickets: &TicketStore, side: Side, number: u64) -> Arc<Ticket> {
+    fn ticket(tickets: &TicketStore, side: MeshSide, number: u64) -> Arc<Ticket> {
         tickets.get(side.ticket(Ipv4Addr::UNSPECIFIED.into(), number), 0).unwrap()
     }
 
     #[test]
     fn unused_ticket_is_forgotten_after_three_seconds() {
         let tickets = TicketStore::default();
-        let used = ticket(&tickets, Side::Client, 1);
-        let unused = Arc::downgrade(&ticket(&tickets, Side::Client, 2));
+        let used = ticket(&tickets, MeshSide::Client, 1);
+        let unused = Arc::downgrade(&ticket(&tickets, MeshSide::Client, 2));
 
         tickets.sweep(2999);
         assert!(unused.upgrade().is_some());
 
         tickets.sweep(3000);
         assert!(unused.upgrade().is_none());
-        assert!(Arc::ptr_eq(&used, &ticket(&tickets, Side::Client, 1)));
+        assert!(Arc::ptr_eq(&used, &ticket(&tickets, MeshSide::Client, 1)));
     }
 
     #[tokio::test]
     async fn ticket_of_a_client_is_looked_up_once() {
         let tickets = TicketStore::default();
         answer_lookups(&tickets, &["10.0.0.1"]);
-        let ticket = ticket(&tickets, Side::Client, 1);
+        let ticket = ticket(&tickets, MeshSide::Client, 1);
 
         let (first, second) = tokio::join!(tickets.ask(&ticket), tickets.ask(&ticket));
         assert!(first.is_some() && second.is_some());
@@ -267,7 +267,7 @@ pub(crate) mod tests {
     async fn ticket_that_changes_its_client_ends_the_connection() {
         let tickets = TicketStore::default();
         answer_lookups(&tickets, &["10.0.0.1", "10.0.0.2"]);
-        let ticket = ticket(&tickets, Side::Server, 1);
+        let ticket = ticket(&tickets, MeshSide::Server, 1);
         assert!(!tickets.ask(&ticket).await.unwrap().is_last);
 
         tickets.note_new_filter();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::{HostId, Prefix};
 
 #[doc(hidden)]
@@ -19,11 +19,11 @@ pub use crate::former_names::address_labels::*;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLabels {
     /// Every address that is known, ascending.
-    pub addresses: Vec<(IpAddr, Arc<Labels>)>,
+    pub addresses: Vec<(IpAddr, Arc<LabelSet>)>,
 }
 
 impl HostLabels {
-    pub(crate) fn get(&self, address: IpAddr) -> Option<&Arc<Labels>> {
+    pub(crate) fn get(&self, address: IpAddr) -> Option<&Arc<LabelSet>> {
         let at = self.addresses.binary_search_by_key(&address, |(address, _)| *address).ok()?;
         self.addresses.get(at).map(|(_, labels)| labels)
     }
@@ -54,12 +54,12 @@ impl AddressLabels {
 
     /// The labels of an address of one member, if they are known.
     #[must_use]
-    pub fn of_member(&self, member: HostId, address: IpAddr) -> Option<&Arc<Labels>> {
+    pub fn of_member(&self, member: HostId, address: IpAddr) -> Option<&Arc<LabelSet>> {
         self.hosts.get(&Some(member))?.get(address)
     }
 
     /// Every address that is known, with its labels.
-    pub fn known(&self) -> impl Iterator<Item = (IpAddr, &Arc<Labels>)> {
+    pub fn known(&self) -> impl Iterator<Item = (IpAddr, &Arc<LabelSet>)> {
         self.hosts.values().flat_map(|host| host.addresses.iter().map(|(address, labels)| (*address, labels)))
     }
 
@@ -71,7 +71,7 @@ impl AddressLabels {
 
     /// The labels of an address; `None` when they are unknown.
     #[must_use]
-    pub fn labels(&self, address: IpAddr) -> Option<Arc<Labels>> {
+    pub fn labels(&self, address: IpAddr) -> Option<Arc<LabelSet>> {
         let found = self.hosts.values().find_map(|host| host.get(address)).cloned();
         let is_uncertain = || self.uncertain.iter().any(|prefix| prefix.contains(address));
         found.or_else(|| (!is_uncertain()).then(Arc::default))
@@ -79,7 +79,7 @@ impl AddressLabels {
 
     /// The addresses that carry a label, in no order.
     pub fn carrying(&self, key: &str, value: &str) -> impl Iterator<Item = IpAddr> {
-        let carries = move |labels: &Labels| labels.get(key).is_some_and(|own| own == value);
+        let carries = move |labels: &LabelSet| labels.get(key).is_some_and(|own| own == value);
         self.known().filter(move |(_, labels)| carries(labels)).map(|(address, _)| address)
     }
 }
@@ -92,10 +92,10 @@ mod tests {
     fn unknown_is_not_the_same_as_without_labels() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address in a test");
         let labels = |list: &[(&str, &str)]| {
-            Arc::new(list.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect::<Labels>())
+            Arc::new(list.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect::<LabelSet>())
         };
         let web = labels(&[("role", "web")]);
-        let host = |list: &[(&str, &Arc<Labels>)]| {
+        let host = |list: &[(&str, &Arc<LabelSet>)]| {
             let addresses = list.iter().map(|(address, labels)| (ip(address), Arc::clone(labels))).collect();
             Arc::new(HostLabels { addresses })
         };

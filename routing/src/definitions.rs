@@ -20,7 +20,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 pub(crate) use self::edit::DefinitionEditor;
 pub use self::edit::{DefinitionEdit, EditError, TrialVerdict};
@@ -43,7 +43,7 @@ type RegisterTable = BTreeMap<String, VersionRegister>;
 /// The definitions that a host knows at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Definitions {
-    tables: BTreeMap<Kind, Arc<RegisterTable>>,
+    tables: BTreeMap<DefinitionKind, Arc<RegisterTable>>,
     /// Whether a member was last known to run a release without this store. A restarted host relies on it until it knows better.
     has_older_members: bool,
 }
@@ -57,36 +57,36 @@ impl Definitions {
 
     /// Returns the versions of a key.
     #[must_use]
-    pub fn register(&self, key: &Key) -> Option<&VersionRegister> {
+    pub fn register(&self, key: &DefinitionId) -> Option<&VersionRegister> {
         self.tables.get(&key.kind)?.get(&key.name)
     }
 
     /// Returns the active version, which may be a removal.
     #[must_use]
-    pub fn current(&self, key: &Key) -> Option<&Arc<DefinitionEntry>> {
+    pub fn current(&self, key: &DefinitionId) -> Option<&Arc<DefinitionEntry>> {
         self.register(key).map(VersionRegister::current)
     }
 
     /// Returns the active text at a time.
     #[must_use]
-    pub fn text(&self, key: &Key, now_ms: u64) -> Option<&str> {
+    pub fn text(&self, key: &DefinitionId, now_ms: u64) -> Option<&str> {
         self.register(key)?.in_force(now_ms).text_at(now_ms)
     }
 
     /// Returns the active versions of one kind by name, including removals.
-    pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
+    pub fn of_kind(&self, kind: DefinitionKind) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
         self.tables.get(&kind).into_iter().flat_map(|table| table.values()).map(VersionRegister::current)
     }
 
     /// Whether two snapshots have the same versions of a kind. This is quick unless they differ.
     #[must_use]
-    pub fn has_same(&self, other: &Self, kind: Kind) -> bool {
+    pub fn has_same(&self, other: &Self, kind: DefinitionKind) -> bool {
         self.tables.get(&kind) == other.tables.get(&kind)
     }
 
     /// Returns the end of the first trial of a kind that is still running.
     #[must_use]
-    pub fn next_trial_end(&self, kind: Kind, now_ms: u64) -> Option<u64> {
+    pub fn next_trial_end(&self, kind: DefinitionKind, now_ms: u64) -> Option<u64> {
         self.of_kind(kind).filter_map(|entry| entry.trial_end_ms(now_ms)).min()
     }
 
@@ -112,7 +112,7 @@ impl Definitions {
     }
 
     /// Returns the versions of each key that changes if the trials get these ends, which are by id.
-    fn retimed(&self, ends: &BTreeMap<u64, u64>) -> Vec<(Key, Vec<Arc<DefinitionEntry>>)> {
+    fn retimed(&self, ends: &BTreeMap<u64, u64>) -> Vec<(DefinitionId, Vec<Arc<DefinitionEntry>>)> {
         let new_end = |entry: &DefinitionEntry| {
             let trial = entry.trial_times()?;
             ends.get(&trial.id).copied().filter(|end_ms| *end_ms != trial.end_ms)
@@ -138,7 +138,7 @@ impl Definitions {
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.
     pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
         let lost = self.registers().flat_map(move |register| register.lost(now_ms));
-        lost.filter(|entry| entry.key().kind != Kind::HORIZON)
+        lost.filter(|entry| entry.key().kind != DefinitionKind::HORIZON)
     }
 
     /// Returns the versions of each key.
@@ -153,11 +153,11 @@ impl Definitions {
 
     /// Returns the versions of a key, the greatest first.
     #[must_use]
-    pub fn entries_of(&self, key: &Key) -> &[Arc<DefinitionEntry>] {
+    pub fn entries_of(&self, key: &DefinitionId) -> &[Arc<DefinitionEntry>] {
         self.register(key).map_or(&[], VersionRegister::entries)
     }
 
-    fn set(&mut self, key: &Key, register: Option<VersionRegister>) {
+    fn set(&mut self, key: &DefinitionId, register: Option<VersionRegister>) {
         let table = Arc::make_mut(self.tables.entry(key.kind).or_default());
         match register {
             Some(register) => table.insert(key.name.clone(), register),
@@ -167,7 +167,7 @@ impl Definitions {
 
     /// Returns the time before which signatures no longer count, in Unix milliseconds.
     fn horizon_ms(&self) -> u64 {
-        let Some(entry) = self.of_kind(Kind::HORIZON).next() else { return 0 };
+        let Some(entry) = self.of_kind(DefinitionKind::HORIZON).next() else { return 0 };
         let stated = entry.text_at(0).and_then(|text| text.parse().ok());
         entry.version().rank.min(stated.unwrap_or(0))
     }

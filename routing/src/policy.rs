@@ -12,7 +12,9 @@ pub mod stored;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyOutcome, PolicyStatus, PolicyTrial, PreviousPolicy};
+use overlay_wire::membership::{
+    PolicyDocument, PolicyOutcome, PolicyStatus, PolicyTrial, PreviousPolicy, RevisionOrigin,
+};
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +94,7 @@ pub struct PastPolicy {
     /// The host that published it.
     pub author: HostId,
     /// How it was created.
-    pub made: PolicyMade,
+    pub made: RevisionOrigin,
     /// When this host got it, in seconds since 1970.
     pub seen: u64,
     /// The rules; `None` means no cluster-wide policy.
@@ -463,7 +465,7 @@ impl PolicyTracker {
     #[must_use]
     pub fn draft(
         &self,
-        made: PolicyMade,
+        made: RevisionOrigin,
         rules: Option<String>,
         trial_secs: Option<u32>,
         unix_now: u64,
@@ -480,13 +482,13 @@ impl PolicyTracker {
         let newest = self.newest.as_ref()?;
         let document = newest.document.as_ref().ok()?;
         let Some(trial) = &document.trial else {
-            let made = PolicyMade::Confirmed(newest.policy.revision);
+            let made = RevisionOrigin::Confirmed(newest.policy.revision);
             return Some(PolicyDocument { made, rules: document.rules.clone(), trial: None });
         };
         let previous = trial.previous.as_ref();
         // A trial that is still running is not adopted, because that would confirm it.
         newest.has_lapsed.then(|| PolicyDocument {
-            made: PolicyMade::RolledBack(previous.map_or(0, |previous| previous.revision)),
+            made: RevisionOrigin::RolledBack(previous.map_or(0, |previous| previous.revision)),
             rules: previous.map(|previous| previous.rules.clone()),
             trial: None,
         })

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::bucket::{Rate, TokenBucket};
-use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId};
+use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId, StreamId};
 
 #[doc(hidden)]
 pub use crate::former_names::relay::*;
@@ -54,7 +54,7 @@ pub fn forward(
     let is_next_stream = StreamId::at(proven).and(StreamId::at(from)).is_some();
     let is_proven = proven == from || sender.next_address == Some(from) || is_next_stream;
     let hop = receiver.hop.filter(|_| is_proven && sender.host != receiver.host)?;
-    Some((hop, RelayHeader { leg: Leg::FromRelay, tag: hop.tag, other: ShortId::of(sender.host) }))
+    Some((hop, RelayHeader { leg: RelayLeg::FromRelay, tag: hop.tag, other: ShortId::of(sender.host) }))
 }
 
 /// The members that know relays, for workers.
@@ -80,7 +80,11 @@ impl RelayTable {
     #[inline]
     #[must_use]
     pub fn accept(&self, header: &RelayHeader) -> Option<RelayHeader> {
-        self.answer_tags.get(&header.tag).map(|tag| RelayHeader { leg: Leg::ToRelay, tag: *tag, other: header.other })
+        self.answer_tags.get(&header.tag).map(|tag| RelayHeader {
+            leg: RelayLeg::ToRelay,
+            tag: *tag,
+            other: header.other,
+        })
     }
 }
 
@@ -126,7 +130,7 @@ mod tests {
     fn datagram_goes_on_only_from_a_proven_address_to_a_member_with_a_hop() {
         let (a, b) = (neighbour(1), neighbour(2));
         let (from, elsewhere) = (a.hop.unwrap().to, SocketAddr::from(([192, 0, 2, 1], 9)));
-        let header = RelayHeader { leg: Leg::FromRelay, tag: [2; 8], other: ShortId::of(a.host) };
+        let header = RelayHeader { leg: RelayLeg::FromRelay, tag: [2; 8], other: ShortId::of(a.host) };
         assert_eq!(forward(from, &a, &b), Some((b.hop.unwrap(), header)));
         assert_eq!(forward(elsewhere, &a, &b), None);
         assert!(forward(elsewhere, &RelayNeighbour { next_address: Some(elsewhere), ..a }, &b).is_some());

@@ -7,11 +7,11 @@ use std::hint::black_box;
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
-use overlay_wire::envelope::Datagram;
+use overlay_wire::envelope::DatagramKind;
 use overlay_wire::fragment;
 use overlay_wire::gre::GreHeader;
 use overlay_wire::icmp::{self, IcmpError};
-use overlay_wire::ipip::Outer;
+use overlay_wire::ipip::OuterHeader;
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, checksum, ecn, mss, ttl};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
@@ -69,8 +69,8 @@ fn assert_nothing_allocates() {
             black_box(fragment);
         }));
         let _ = black_box(GreHeader::parse(packet));
-        let _ = black_box(Outer::parse_ipv4(packet));
-        let _ = black_box(Datagram::classify(packet));
+        let _ = black_box(OuterHeader::parse_ipv4(packet));
+        let _ = black_box(DatagramKind::classify(packet));
     }
     let change = region.change();
     assert_eq!((change.allocations, change.reallocations), (0, 0), "a per-packet operation allocates");

@@ -8,6 +8,9 @@ use crate::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 use crate::service::SpecError;
 use crate::{HostId, Mtu};
 
+#[doc(hidden)]
+pub use crate::former_names::device::*;
+
 /// The MTU of a device's tunnel. Its path changes and is never probed, so this is the least that IPv6 allows.
 pub const DEVICE_MTU: Mtu = Mtu::IPV6_MIN;
 /// The most networks of one device.
@@ -15,7 +18,7 @@ pub const MAX_DEVICE_NETWORKS: usize = 256;
 
 /// The definition of a device.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Device {
+pub struct DeviceSpec {
     /// The host at which its tunnel ends. The key in the device's file is derived from that host's identity.
     pub host: HostId,
     /// Its WireGuard key.
@@ -28,7 +31,7 @@ pub struct Device {
     pub expires_unix: Option<u64>,
 }
 
-impl Device {
+impl DeviceSpec {
     /// Checks the device and its name.
     ///
     /// # Errors

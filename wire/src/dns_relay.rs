@@ -53,7 +53,7 @@ impl<'a> RelayedLink<'a> {
 
 /// What the relay does with a response of the daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Handling {
+pub enum DnsRelayAction {
     /// It passes the response on, also if that is an outside server's failure.
     PassOn,
     /// It repeats the query, because the daemon cannot answer yet.
@@ -64,7 +64,7 @@ pub enum Handling {
     AskForNeighbour,
 }
 
-impl Handling {
+impl DnsRelayAction {
     /// The header's reserved bit (RFC 1035, section 4.1.1) tells apart the two meanings of a code. Older releases ignore it.
     const MARK: u8 = 0x40;
     const SERVFAIL: u8 = 2;
@@ -208,16 +208,16 @@ mod tests {
 
     #[test]
     fn outside_failure_is_not_taken_for_the_daemons_own_state() {
-        let read = |handling: Handling, code| {
+        let read = |handling: DnsRelayAction, code| {
             let mut response = PlainQuery::parse(QUERY).unwrap().failure(code);
             handling.emit(&mut response);
-            (Handling::take(&mut response), response[3])
+            (DnsRelayAction::take(&mut response), response[3])
         };
         assert_eq!(
-            [0, 2, 3, 5].map(|code| read(Handling::PassOn, code)),
-            [0, 2, 3, 2].map(|it| (Handling::PassOn, 0x80 | it))
+            [0, 2, 3, 5].map(|code| read(DnsRelayAction::PassOn, code)),
+            [0, 2, 3, 2].map(|it| (DnsRelayAction::PassOn, 0x80 | it))
         );
-        for handling in [Handling::Repeat, Handling::AskEngine, Handling::AskForNeighbour] {
+        for handling in [DnsRelayAction::Repeat, DnsRelayAction::AskEngine, DnsRelayAction::AskForNeighbour] {
             assert_eq!(read(handling, 0).0, handling);
         }
     }

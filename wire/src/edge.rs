@@ -20,7 +20,7 @@ pub use crate::former_names::edge::*;
 pub const MAX_ADDRESSES: usize = 256;
 /// The most hosts that a definition names.
 pub const MAX_HOSTS: usize = 8;
-/// The most ranges in each list of an [`Exit`].
+/// The most ranges in each list of an [`EgressSpec`].
 pub const MAX_RANGES: usize = 16;
 /// The most bytes of a definition with its name, so that it fits one record.
 const MAX_DEFINITION_BYTES: usize = 960;
@@ -38,7 +38,7 @@ pub enum TrafficPolicy {
 
 /// The public addresses of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Public {
+pub struct PublicAddresses {
     /// At most one of each family.
     pub addresses: Vec<IpAddr>,
     /// The hosts that may announce them; all hosts if empty.
@@ -49,7 +49,7 @@ pub struct Public {
 
 /// The addresses, gateways and destinations of an egress rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Exit {
+pub struct EgressSpec {
     /// The source addresses that they get, at most one of each family.
     pub addresses: Vec<IpAddr>,
     /// The hosts that may be their gateway.
@@ -62,24 +62,24 @@ pub struct Exit {
 
 /// Containers that are chosen by their labels, and how they leave.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Egress {
+pub struct EgressDefinition {
     /// A container is chosen if it has all of these.
     pub labels: std::collections::BTreeMap<String, String>,
     /// How it leaves.
-    pub exit: Exit,
+    pub exit: EgressSpec,
 }
 
 /// The purpose of an edge address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum EdgePurpose {
     /// It leads to a service.
     Public,
     /// Containers leave with it.
     Egress,
 }
 
-impl fmt::Display for Purpose {
+impl fmt::Display for EdgePurpose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Public => "public",
@@ -93,18 +93,18 @@ impl fmt::Display for Purpose {
 #[serde(rename_all = "snake_case")]
 pub enum EdgeDefinition {
     /// The public addresses of the service with its name.
-    Public(Public),
+    Public(PublicAddresses),
     /// An egress rule.
-    Egress(Egress),
+    Egress(EgressDefinition),
 }
 
 impl EdgeDefinition {
     /// The purpose of its addresses.
     #[must_use]
-    pub fn purpose(&self) -> Purpose {
+    pub fn purpose(&self) -> EdgePurpose {
         match self {
-            Self::Public(_) => Purpose::Public,
-            Self::Egress(_) => Purpose::Egress,
+            Self::Public(_) => EdgePurpose::Public,
+            Self::Egress(_) => EdgePurpose::Egress,
         }
     }
 
@@ -139,7 +139,7 @@ impl EdgeDefinition {
                 check_addresses(&public.addresses)?;
                 check_hosts(&public.hosts)?;
             }
-            Self::Egress(Egress { labels, exit }) => {
+            Self::Egress(EgressDefinition { labels, exit }) => {
                 exit.check()?;
                 if labels.is_empty() || !labels.iter().all(|(key, value)| is_label(key) && is_label(value)) {
                     let why = "give at least one as KEY=VALUE, of letters, digits and `._-/`";
@@ -157,7 +157,7 @@ impl EdgeDefinition {
     }
 }
 
-impl Exit {
+impl EgressSpec {
     /// Validates it.
     ///
     /// # Errors
@@ -333,9 +333,13 @@ mod tests {
 
     #[test]
     fn definition_with_a_wrong_value_names_the_field() {
-        let field = |change: fn(&mut Egress)| {
-            let exit = Exit { addresses: vec![[192, 0, 2, 9].into()], gateways: vec!["h1".into()], ..Exit::default() };
-            let mut egress = Egress { labels: [("role".into(), "mail".into())].into(), exit };
+        let field = |change: fn(&mut EgressDefinition)| {
+            let exit = EgressSpec {
+                addresses: vec![[192, 0, 2, 9].into()],
+                gateways: vec!["h1".into()],
+                ..EgressSpec::default()
+            };
+            let mut egress = EgressDefinition { labels: [("role".into(), "mail".into())].into(), exit };
             change(&mut egress);
             EdgeDefinition::Egress(egress).check("mail").err().map(|error| error.field)
         };
@@ -355,11 +359,11 @@ mod tests {
         let hosts = |count: u8| (0..count).map(|n| format!("h{n}")).collect();
         let ranges = |count: u8| (0..count).map(|n| Prefix::host([198, 51, 100, n].into())).collect();
         let addresses = vec![[192, 0, 2, 9].into(), "2001:db8::9".parse().unwrap()];
-        let full = Exit { addresses, gateways: hosts(8), to: ranges(16), except: ranges(16) };
-        let field = |exit: Exit| exit.check().err().map(|error| error.field);
+        let full = EgressSpec { addresses, gateways: hosts(8), to: ranges(16), except: ranges(16) };
+        let field = |exit: EgressSpec| exit.check().err().map(|error| error.field);
         assert_eq!(field(full.clone()), None);
-        assert_eq!(field(Exit { gateways: hosts(9), ..full.clone() }), Some("hosts"));
-        assert_eq!(field(Exit { to: ranges(17), ..full.clone() }), Some("to"));
-        assert!(field(Exit { except: ranges(17), ..full }).is_some());
+        assert_eq!(field(EgressSpec { gateways: hosts(9), ..full.clone() }), Some("hosts"));
+        assert_eq!(field(EgressSpec { to: ranges(17), ..full.clone() }), Some("to"));
+        assert!(field(EgressSpec { except: ranges(17), ..full }).is_some());
     }
 }

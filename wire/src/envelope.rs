@@ -3,6 +3,9 @@
 //! WireGuard messages start with a type of 1 to 4 and three zero bytes (WireGuard whitepaper, section 5.4); a gossip
 //! envelope starts with any other byte.
 
+#[doc(hidden)]
+pub use crate::former_names::envelope::*;
+
 /// Length of a WireGuard handshake initiation, in bytes.
 pub const INITIATION_LEN: usize = 148;
 /// Length of a WireGuard handshake response, in bytes.
@@ -16,7 +19,7 @@ pub const DATA_TAG_LEN: usize = 16;
 
 /// The kind of a UDP datagram, judged by its first bytes and length alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Datagram {
+pub enum DatagramKind {
     /// WireGuard handshake initiation.
     HandshakeInitiation {
         /// The sender's session index.
@@ -64,7 +67,7 @@ pub enum ClassifyError {
     },
 }
 
-impl Datagram {
+impl DatagramKind {
     /// Classifies a UDP payload.
     ///
     /// # Errors
@@ -115,38 +118,38 @@ mod tests {
     #[test]
     fn wireguard_messages_yield_their_indices() {
         let (four, eight) = (0x0706_0504, 0x0b0a_0908);
-        assert_eq!(Datagram::classify(&message(1, 148)), Ok(Datagram::HandshakeInitiation { sender: four }));
+        assert_eq!(DatagramKind::classify(&message(1, 148)), Ok(DatagramKind::HandshakeInitiation { sender: four }));
         assert_eq!(
-            Datagram::classify(&message(2, 92)),
-            Ok(Datagram::HandshakeResponse { sender: four, receiver: eight })
+            DatagramKind::classify(&message(2, 92)),
+            Ok(DatagramKind::HandshakeResponse { sender: four, receiver: eight })
         );
-        assert_eq!(Datagram::classify(&message(3, 64)), Ok(Datagram::CookieReply { receiver: four }));
-        let data = Datagram::Data { receiver: four, counter: 0x0f0e_0d0c_0b0a_0908 };
-        assert_eq!(Datagram::classify(&message(4, 32)), Ok(data));
+        assert_eq!(DatagramKind::classify(&message(3, 64)), Ok(DatagramKind::CookieReply { receiver: four }));
+        let data = DatagramKind::Data { receiver: four, counter: 0x0f0e_0d0c_0b0a_0908 };
+        assert_eq!(DatagramKind::classify(&message(4, 32)), Ok(data));
     }
 
     #[test]
     fn every_other_first_byte_is_an_envelope() {
         for first in (0..=255u8).filter(|first| !(1..=4).contains(first)) {
-            assert_eq!(Datagram::classify(&[first]), Ok(Datagram::Envelope));
+            assert_eq!(DatagramKind::classify(&[first]), Ok(DatagramKind::Envelope));
         }
     }
 
     #[test]
     fn wireguard_of_a_wrong_length_or_with_reserved_bytes_is_refused() {
-        assert_eq!(Datagram::classify(&[]), Err(ClassifyError::Empty));
+        assert_eq!(DatagramKind::classify(&[]), Err(ClassifyError::Empty));
         for (kind, len) in [(1, 147), (1, 149), (2, 93), (3, 63), (4, 31), (4, 4)] {
-            assert_eq!(Datagram::classify(&message(kind, len)), Err(ClassifyError::Length { kind, len }));
+            assert_eq!(DatagramKind::classify(&message(kind, len)), Err(ClassifyError::Length { kind, len }));
         }
         let mut bytes = message(4, 32);
         bytes[2] = 1;
-        assert_eq!(Datagram::classify(&bytes), Err(ClassifyError::Reserved(4)));
+        assert_eq!(DatagramKind::classify(&bytes), Err(ClassifyError::Reserved(4)));
     }
 
     proptest! {
         #[test]
         fn any_datagram_is_classified_by_its_first_byte(bytes in proptest::collection::vec(any::<u8>(), 1..200)) {
-            let envelope = Datagram::classify(&bytes) == Ok(Datagram::Envelope);
+            let envelope = DatagramKind::classify(&bytes) == Ok(DatagramKind::Envelope);
             prop_assert_eq!(envelope, !(1..=4).contains(&bytes[0]));
         }
     }

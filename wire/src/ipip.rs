@@ -8,12 +8,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::checksum;
 use crate::packet::{IPV4_HEADER_LEN, IPV6_HEADER_LEN, protocol};
 
+#[doc(hidden)]
+pub use crate::former_names::ipip::*;
+
 /// The time to live, or hop limit, of outer headers (the IANA recommended default).
 pub const OUTER_TTL: u8 = 64;
 
 /// An outer header, as received or to be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Outer {
+pub struct OuterHeader {
     /// Underlay source.
     pub src: IpAddr,
     /// Underlay destination; the same family as the source.
@@ -101,7 +104,7 @@ pub fn check_inner(outer_protocol: u8, inner: &[u8]) -> Result<(), IpipError> {
     }
 }
 
-impl Outer {
+impl OuterHeader {
     /// Parses the outer IPv4 header that a raw IPv4 socket delivers, and returns it with the payload behind it.
     ///
     /// Options are skipped, and bytes beyond the total length are ignored.
@@ -226,9 +229,16 @@ mod tests {
     use super::*;
     use crate::packet::Headers;
 
-    fn outer(v6: bool, protocol: u8, payload_len: u16) -> Outer {
+    fn outer(v6: bool, protocol: u8, payload_len: u16) -> OuterHeader {
         let (src, dst) = if v6 { ("2001:db8::1", "2001:db8::2") } else { ("192.0.2.1", "192.0.2.2") };
-        Outer { src: src.parse().unwrap(), dst: dst.parse().unwrap(), protocol, tos: 0x01, ttl: OUTER_TTL, payload_len }
+        OuterHeader {
+            src: src.parse().unwrap(),
+            dst: dst.parse().unwrap(),
+            protocol,
+            tos: 0x01,
+            ttl: OUTER_TTL,
+            payload_len,
+        }
     }
 
     #[test]
@@ -249,7 +259,8 @@ mod tests {
                 bytes.push(version);
                 bytes.extend([0; 27]);
                 bytes.extend([0; 6]); // link padding
-                let (parsed, inner) = if v6 { Outer::parse_ipv6(&bytes) } else { Outer::parse_ipv4(&bytes) }.unwrap();
+                let (parsed, inner) =
+                    if v6 { OuterHeader::parse_ipv6(&bytes) } else { OuterHeader::parse_ipv4(&bytes) }.unwrap();
                 assert_eq!((parsed, inner.len()), (header, 28));
                 assert_eq!(check_inner(parsed.protocol, inner), Ok(()));
                 assert_eq!(protocol_for(inner), Some(proto));
@@ -266,9 +277,9 @@ mod tests {
         let mut bytes = [0; 20];
         outer(false, 4, 0).emit(&mut bytes).unwrap();
         bytes[7] = 1;
-        assert_eq!(Outer::parse_ipv4(&bytes), Err(IpipError::Fragment));
+        assert_eq!(OuterHeader::parse_ipv4(&bytes), Err(IpipError::Fragment));
         bytes[0] = 0x65;
-        assert_eq!(Outer::parse_ipv4(&bytes), Err(IpipError::Version { expected: 4, found: 6 }));
+        assert_eq!(OuterHeader::parse_ipv4(&bytes), Err(IpipError::Version { expected: 4, found: 6 }));
         assert_eq!(check_inner(47, &[0x45]), Err(IpipError::Protocol(47)));
         assert_eq!(check_inner(4, &[]), Err(IpipError::Empty));
     }
@@ -286,7 +297,7 @@ mod tests {
             if let Some(first) = bytes.first_mut() {
                 *first = if v4 { 0x40 | *first & 0x0f } else { 0x60 };
             }
-            for (outer, payload) in [Outer::parse_ipv4(&bytes), Outer::parse_ipv6(&bytes)].into_iter().flatten() {
+            for (outer, payload) in [OuterHeader::parse_ipv4(&bytes), OuterHeader::parse_ipv6(&bytes)].into_iter().flatten() {
                 prop_assert_eq!(usize::from(outer.payload_len), payload.len());
                 let _ = check_inner(outer.protocol, payload);
             }

@@ -13,8 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
 pub use crate::edge::TrafficPolicy;
-use crate::edge::{AddressRange, Exit};
+use crate::edge::{AddressRange, EgressSpec};
 use crate::packet::protocol;
+
+#[doc(hidden)]
+pub use crate::former_names::kubernetes::*;
 
 /// The certificate label of a member that is a node. Its value is derived from the UID of the Node object.
 pub const NODE_LABEL: &str = "k8s-node";
@@ -26,7 +29,7 @@ pub const DNS_LABEL: &str = "k8s-dns";
 
 /// Cluster-wide settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterInfo {
     /// The ranges that ClusterIPs come from.
     pub service_ranges: Vec<Prefix>,
     /// NodePorts are served at those addresses of this node that lie in these ranges.
@@ -57,8 +60,8 @@ pub struct Cluster {
 pub struct PodEgress {
     /// The pods that it chooses.
     pub pods: policy::PodSet,
-    /// How they leave. Its gateways are the overlay's names of nodes. If it fails [`Exit::check`], they get no gateway.
-    pub exit: Exit,
+    /// How they leave. Its gateways are the overlay's names of nodes. If it fails [`EgressSpec::check`], they get no gateway.
+    pub exit: EgressSpec,
 }
 
 /// The protocol of a Service's port. The overlay's own services have no SCTP, because older hosts could not read their records.
@@ -100,7 +103,7 @@ impl ServiceProtocol {
 
 /// A port of a Service, or the port of an EndpointSlice that it leads to. The two are matched by name and protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Port {
+pub struct KubernetesPort {
     /// Its name; empty for the only port of a Service.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
@@ -116,7 +119,7 @@ pub struct Service {
     /// Its ClusterIPs, at most one of each family.
     pub addresses: Vec<IpAddr>,
     /// Its ports.
-    pub ports: Vec<Port>,
+    pub ports: Vec<KubernetesPort>,
     /// For how many seconds a client keeps its endpoint; absent without session affinity.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_s: Option<u32>,
@@ -125,15 +128,15 @@ pub struct Service {
     pub internal_traffic: TrafficPolicy,
     /// How clients outside the cluster reach it; absent if they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub external: Option<Box<External>>,
+    pub external: Option<Box<ExternalAccess>>,
 }
 
 /// A Service's entry points for clients outside the cluster. Each leads to the ClusterIP of its family.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct External {
+pub struct ExternalAccess {
     /// Its NodePorts, matched with the Service's ports by name and protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub node_ports: Vec<Port>,
+    pub node_ports: Vec<KubernetesPort>,
     /// Its `externalIPs`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
@@ -163,7 +166,7 @@ pub enum EndpointState {
 /// An endpoint's topology hint, seen from the node that has the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hint {
+pub enum TopologyHint {
     /// It is meant for this node, or for this node's zone.
     Here,
     /// It is meant only for others.
@@ -172,16 +175,16 @@ pub enum Hint {
 
 /// An endpoint's topology hints, which Kubernetes writes for a Service with a `trafficDistribution`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hints {
+pub struct TopologyHints {
     /// From `forNodes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<Hint>,
+    pub node: Option<TopologyHint>,
     /// From `forZones`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub zone: Option<Hint>,
+    pub zone: Option<TopologyHint>,
 }
 
-impl Hints {
+impl TopologyHints {
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -203,8 +206,8 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
     /// Its topology hints.
-    #[serde(default, skip_serializing_if = "Hints::is_empty")]
-    pub hints: Hints,
+    #[serde(default, skip_serializing_if = "TopologyHints::is_empty")]
+    pub hints: TopologyHints,
 }
 
 /// An EndpointSlice.
@@ -213,7 +216,7 @@ pub struct EndpointSlice {
     /// The key of its Service, which need not be in the tables.
     pub service: String,
     /// The ports that its endpoints listen on.
-    pub ports: Vec<Port>,
+    pub ports: Vec<KubernetesPort>,
     /// Its endpoints.
     pub endpoints: Vec<Endpoint>,
 }
@@ -241,7 +244,7 @@ pub struct MeshPort {
 pub struct TableChanges {
     /// The cluster-wide settings, if they have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cluster: Option<Cluster>,
+    pub cluster: Option<ClusterInfo>,
     /// Services.
     #[serde(default)]
     pub services: BTreeMap<String, Option<Service>>,
@@ -258,7 +261,7 @@ pub struct TableChanges {
 
 /// The place of a message in the sequence that `overlay-kubernetes` sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
+pub struct SyncPosition {
     /// Chosen at random whenever the tables are sent whole.
     pub session: u64,
     /// 0 for the first chunk, and one more for each chunk or difference after it.

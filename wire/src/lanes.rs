@@ -6,6 +6,9 @@ use std::fmt;
 
 use crate::codec::Reader;
 
+#[doc(hidden)]
+pub use crate::former_names::lanes::*;
+
 /// The first byte of a data packet. WireGuard has 1 to 4.
 pub const DATA: u8 = 5;
 /// The size of a data packet's header, which is that of WireGuard's.
@@ -83,9 +86,9 @@ impl DataHeader {
 
 /// One end's secret contribution to the keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Share(pub [u8; 32]);
+pub struct KeyShare(pub [u8; 32]);
 
-impl fmt::Debug for Share {
+impl fmt::Debug for KeyShare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Share(..)")
     }
@@ -97,16 +100,16 @@ pub enum KeyMessage {
     /// The sender asks for keys.
     Offer {
         /// Its fresh share.
-        share: Share,
+        share: KeyShare,
         /// Its number of lanes, 1 to [`MAX_LANES`].
         lanes: u8,
     },
     /// The receiver has made them.
     Accept {
         /// The share of the offer.
-        offered: Share,
+        offered: KeyShare,
         /// Its own fresh share.
-        share: Share,
+        share: KeyShare,
         /// Its name for the keys.
         index: u32,
         /// How long it keeps them.
@@ -141,12 +144,12 @@ impl KeyMessage {
         let mut body = Reader::new(inner.get(4..)?);
         let message = match inner.get(1)? {
             1 => Self::Offer {
-                share: Share(body.array("share").ok()?),
+                share: KeyShare(body.array("share").ok()?),
                 lanes: body.u8("lanes").ok().filter(|lanes| (1..=MAX_LANES).contains(lanes))?,
             },
             2 => Self::Accept {
-                offered: Share(body.array("offered share").ok()?),
-                share: Share(body.array("share").ok()?),
+                offered: KeyShare(body.array("offered share").ok()?),
+                share: KeyShare(body.array("share").ok()?),
                 index: body.u32("index").ok()?,
                 lifetime_s: body.u16("lifetime").ok()?,
             },
@@ -205,7 +208,7 @@ mod tests {
 
     #[test]
     fn messages_parse_back_and_none_is_a_packet_that_a_container_could_send() {
-        let (offered, share) = (Share([1; 32]), Share([2; 32]));
+        let (offered, share) = (KeyShare([1; 32]), KeyShare([2; 32]));
         for message in [
             KeyMessage::Offer { share, lanes: MAX_LANES },
             KeyMessage::Accept { offered, share, index: 9, lifetime_s: 180 },

@@ -10,9 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
 
+#[doc(hidden)]
+pub use crate::former_names::mesh::*;
+
 /// The port at which the proxy listens.
 pub const PROXY_PORT: u16 = 7480;
-/// The bits of a ticket that tell it from others. The highest is its [`Side`].
+/// The bits of a ticket that tell it from others. The highest is its [`MeshSide`].
 const BITS: u32 = 22;
 const FIRST_V4: u32 = Ipv4Addr::new(254, 64, 0, 0).to_bits();
 const FIRST_V6: u128 = Ipv6Addr::new(0x100, 0, 0, 0, 0x6d65, 0x7368, 0, 0).to_bits();
@@ -20,14 +23,14 @@ const FIRST_V6: u128 = Ipv6Addr::new(0x100, 0, 0, 0, 0x6d65, 0x7368, 0, 0).to_bi
 /// The end of a call at which a proxy sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Side {
+pub enum MeshSide {
     /// The client's host, which routes requests.
     Client,
     /// The instance's host, which checks them against the policy.
     Server,
 }
 
-impl Side {
+impl MeshSide {
     /// The side of a ticket; `None` for any other address.
     #[inline]
     #[must_use]
@@ -63,7 +66,7 @@ impl Side {
 #[inline]
 #[must_use]
 pub fn is_ticket(address: IpAddr) -> bool {
-    Side::of(address).is_some()
+    MeshSide::of(address).is_some()
 }
 
 /// The ranges of all tickets.
@@ -82,9 +85,9 @@ mod tests {
     proptest! {
         #[test]
         fn ticket_names_its_side_and_lies_in_the_ranges(client: IpAddr, number: u64, is_server: bool) {
-            let side = if is_server { Side::Server } else { Side::Client };
+            let side = if is_server { MeshSide::Server } else { MeshSide::Client };
             let ticket = side.ticket(client, number);
-            prop_assert_eq!((Side::of(ticket), ticket.is_ipv4()), (Some(side), client.is_ipv4()));
+            prop_assert_eq!((MeshSide::of(ticket), ticket.is_ipv4()), (Some(side), client.is_ipv4()));
             for address in [ticket, client] {
                 prop_assert_eq!(is_ticket(address), ticket_ranges().iter().any(|range| range.contains(address)));
             }

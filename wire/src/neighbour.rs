@@ -1,6 +1,6 @@
 //! Ethernet frames of ARP (RFC 826, RFC 5227) and IPv6 neighbour discovery (RFC 4861, RFC 4862), in one form for both families.
 //!
-//! Hosts of a cluster mark their probes and claims with a [`Tag`], so that they can tell each other from other machines even while
+//! Hosts of a cluster mark their probes and claims with a [`ElectionTag`], so that they can tell each other from other machines even while
 //! gossip does not get through. It follows the ARP packet, where a frame has padding anyway, or is the nonce option of RFC 3971.
 //! Other machines ignore both.
 
@@ -9,6 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::checksum;
 use crate::packet::protocol::ICMPV6;
+
+#[doc(hidden)]
+pub use crate::former_names::neighbour::*;
 
 /// The Ethernet type of ARP.
 pub const ETHERTYPE_ARP: u16 = 0x0806;
@@ -33,9 +36,9 @@ const MIN_FRAME: usize = 60;
 
 /// A hardware address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mac(pub [u8; 6]);
+pub struct MacAddress(pub [u8; 6]);
 
-impl fmt::Display for Mac {
+impl fmt::Display for MacAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
     }
@@ -43,7 +46,7 @@ impl fmt::Display for Mac {
 
 /// A member's role for an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum ElectionRole {
     /// The member monitors the address's announcer.
     Watching = 1,
     /// The member will announce the address unless another host objects.
@@ -56,9 +59,9 @@ pub enum Role {
 
 /// A member's description of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tag {
+pub struct ElectionTag {
     /// Its role.
-    pub role: Role,
+    pub role: ElectionRole,
     /// How many other members it reaches, up to 255.
     pub reach: u8,
     /// How many hosts it thinks are ahead of it for this address.
@@ -69,7 +72,7 @@ pub struct Tag {
 
 /// A frame's statement about its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     /// Asks who has it. A probe has no source.
     Request {
         /// The requester's own address.
@@ -86,27 +89,27 @@ pub enum Kind {
 
 /// One frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Frame {
+pub struct NeighbourFrame {
     /// The kind of frame.
-    pub kind: Kind,
+    pub kind: FrameKind,
     /// The address that it is about.
     pub address: IpAddr,
     /// The sender.
-    pub from: Mac,
+    pub from: MacAddress,
     /// The receiver; `None` for broadcast or multicast.
-    pub to: Option<Mac>,
+    pub to: Option<MacAddress>,
     /// Present if a host of a cluster has sent it.
-    pub tag: Option<Tag>,
+    pub tag: Option<ElectionTag>,
 }
 
-impl Tag {
+impl ElectionTag {
     fn emit(&self) -> Vec<u8> {
         [&TAG_MAGIC[..], &[self.role as u8, self.reach, self.turn], &self.host].concat()
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         let ([role, reach, turn], rest) = bytes.strip_prefix(&TAG_MAGIC)?.split_first_chunk()?;
-        let roles = [Role::Watching, Role::Claiming, Role::Announcing, Role::Releasing];
+        let roles = [ElectionRole::Watching, ElectionRole::Claiming, ElectionRole::Announcing, ElectionRole::Releasing];
         let role = roles.into_iter().find(|known| *known as u8 == *role)?;
         Some(Self { role, reach: *reach, turn: *turn, host: *rest.first_chunk()? })
     }
@@ -118,17 +121,17 @@ pub fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     (u128::from(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0)) | u128::from(address) & 0xff_ffff).into()
 }
 
-impl Frame {
+impl NeighbourFrame {
     /// Reads a frame; `None` if it is malformed or about something else.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (to, rest) = bytes.split_first_chunk::<6>()?;
         let (from, rest) = rest.split_first_chunk::<6>()?;
         let (ethertype, payload) = rest.split_first_chunk()?;
-        let to = (to[0] & 1 == 0).then_some(Mac(*to));
+        let to = (to[0] & 1 == 0).then_some(MacAddress(*to));
         let frame = match u16::from_be_bytes(*ethertype) {
             ETHERTYPE_ARP => parse_arp(payload, to),
-            ETHERTYPE_IPV6 => parse_discovery(payload, Mac(*from), to),
+            ETHERTYPE_IPV6 => parse_discovery(payload, MacAddress(*from), to),
             _ => None,
         };
         frame.filter(|frame| frame.from.0[0] & 1 == 0)
@@ -154,9 +157,9 @@ impl Frame {
     fn arp(&self, address: Ipv4Addr) -> Vec<u8> {
         let or_none = |other| if let Some(IpAddr::V4(other)) = other { other } else { Ipv4Addr::UNSPECIFIED };
         let (operation, sender, target_mac, target) = match self.kind {
-            Kind::Request { source } => (1, or_none(source), None, address),
-            Kind::Reply { to } => (2, address, self.to, or_none(to)),
-            Kind::Announcement => (1, address, None, address),
+            FrameKind::Request { source } => (1, or_none(source), None, address),
+            FrameKind::Reply { to } => (2, address, self.to, or_none(to)),
+            FrameKind::Announcement => (1, address, None, address),
         };
         let (target_mac, tag) = (target_mac.map_or([0; 6], |mac| mac.0), self.tag.map(|tag| tag.emit()));
         let (sender, target, tag) = (sender.octets(), target.octets(), tag.unwrap_or_default());
@@ -167,12 +170,14 @@ impl Frame {
     fn discovery(&self, address: Ipv6Addr) -> (Ipv6Addr, Vec<u8>) {
         let group = solicited_node(address);
         let (head, source, destination, option) = match self.kind {
-            Kind::Request { source: Some(IpAddr::V6(source)) } => ((SOLICITATION, 0), source, group, Some(SOURCE_MAC)),
-            Kind::Request { .. } => ((SOLICITATION, 0), Ipv6Addr::UNSPECIFIED, group, None),
-            Kind::Reply { to: Some(IpAddr::V6(to)) } => {
+            FrameKind::Request { source: Some(IpAddr::V6(source)) } => {
+                ((SOLICITATION, 0), source, group, Some(SOURCE_MAC))
+            }
+            FrameKind::Request { .. } => ((SOLICITATION, 0), Ipv6Addr::UNSPECIFIED, group, None),
+            FrameKind::Reply { to: Some(IpAddr::V6(to)) } => {
                 ((ADVERTISEMENT, SOLICITED | OVERRIDE), address, to, Some(TARGET_MAC))
             }
-            Kind::Reply { .. } | Kind::Announcement => {
+            FrameKind::Reply { .. } | FrameKind::Announcement => {
                 ((ADVERTISEMENT, OVERRIDE), address, ALL_NODES, Some(TARGET_MAC))
             }
         };
@@ -196,7 +201,7 @@ fn sum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     checksum::add(pseudo, checksum::sum(message))
 }
 
-fn parse_arp(payload: &[u8], to: Option<Mac>) -> Option<Frame> {
+fn parse_arp(payload: &[u8], to: Option<MacAddress>) -> Option<NeighbourFrame> {
     let (operation, rest) = payload.strip_prefix(&ARP_HEAD)?.split_first_chunk()?;
     let (from, rest) = rest.split_first_chunk::<6>()?;
     let (sender, rest) = rest.split_first_chunk::<4>()?;
@@ -204,16 +209,16 @@ fn parse_arp(payload: &[u8], to: Option<Mac>) -> Option<Frame> {
     let (sender, target) = (IpAddr::from(*sender), IpAddr::from(*target));
     let given = |address: IpAddr| Some(address).filter(|address| !address.is_unspecified());
     let (kind, address) = match u16::from_be_bytes(*operation) {
-        1 | 2 if sender == target => (Kind::Announcement, sender),
-        1 => (Kind::Request { source: given(sender) }, target),
-        2 => (Kind::Reply { to: given(target) }, sender),
+        1 | 2 if sender == target => (FrameKind::Announcement, sender),
+        1 => (FrameKind::Request { source: given(sender) }, target),
+        2 => (FrameKind::Reply { to: given(target) }, sender),
         _ => return None,
     };
-    Some(Frame { kind, address, from: Mac(*from), to, tag: Tag::parse(rest) })
+    Some(NeighbourFrame { kind, address, from: MacAddress(*from), to, tag: ElectionTag::parse(rest) })
 }
 
 /// Parses and validates a neighbour discovery packet (RFC 4861, sections 7.1.1 and 7.1.2).
-fn parse_discovery(packet: &[u8], mut from: Mac, to: Option<Mac>) -> Option<Frame> {
+fn parse_discovery(packet: &[u8], mut from: MacAddress, to: Option<MacAddress>) -> Option<NeighbourFrame> {
     let (&[version, _, _, _, high, low, ICMPV6, 255], rest) = packet.split_first_chunk()? else { return None };
     let (source, rest) = rest.split_first_chunk::<16>()?;
     let (destination, rest) = rest.split_first_chunk::<16>()?;
@@ -229,19 +234,19 @@ fn parse_discovery(packet: &[u8], mut from: Mac, to: Option<Mac>) -> Option<Fram
         let (whole, rest) = options.split_at_checked(usize::from(units) * 8)?;
         let value = whole.get(2..)?;
         match option {
-            SOURCE_MAC | TARGET_MAC => from = Mac(*value.first_chunk()?),
-            NONCE if value.len() == TAG_LEN => tag = Tag::parse(value),
+            SOURCE_MAC | TARGET_MAC => from = MacAddress(*value.first_chunk()?),
+            NONCE if value.len() == TAG_LEN => tag = ElectionTag::parse(value),
             _ => {}
         }
         options = rest;
     }
     let kind = match kind {
-        SOLICITATION => Kind::Request { source: (!source.is_unspecified()).then_some(source.into()) },
-        ADVERTISEMENT if flags & SOLICITED != 0 => Kind::Reply { to: Some(destination.into()) },
-        ADVERTISEMENT => Kind::Announcement,
+        SOLICITATION => FrameKind::Request { source: (!source.is_unspecified()).then_some(source.into()) },
+        ADVERTISEMENT if flags & SOLICITED != 0 => FrameKind::Reply { to: Some(destination.into()) },
+        ADVERTISEMENT => FrameKind::Announcement,
         _ => return None,
     };
-    Some(Frame { kind, address: IpAddr::from(*address), from, to, tag })
+    Some(NeighbourFrame { kind, address: IpAddr::from(*address), from, to, tag })
 }
 
 #[cfg(test)]
@@ -250,17 +255,21 @@ mod tests {
 
     use super::*;
 
-    const HOST: Mac = Mac([2, 0, 0, 0, 0, 1]);
-    const TAG: Tag = Tag { role: Role::Claiming, reach: 2, turn: 1, host: [7; 8] };
+    const HOST: MacAddress = MacAddress([2, 0, 0, 0, 0, 1]);
+    const TAG: ElectionTag = ElectionTag { role: ElectionRole::Claiming, reach: 2, turn: 1, host: [7; 8] };
 
-    fn frames() -> Vec<Frame> {
+    fn frames() -> Vec<NeighbourFrame> {
         let mut frames = Vec::new();
         for [address, other] in [["192.0.2.80", "192.0.2.7"], ["2001:db8::80", "2001:db8::7"]] {
             let (address, other) = (address.parse().unwrap(), other.parse().ok());
-            let kinds = [Kind::Request { source: None }, Kind::Request { source: other }, Kind::Reply { to: other }];
-            for kind in kinds.into_iter().chain([Kind::Announcement]) {
-                frames.push(Frame { kind, address, from: HOST, to: None, tag: Some(TAG) });
-                frames.push(Frame { kind, address, from: HOST, to: Some(Mac([2; 6])), tag: None });
+            let kinds = [
+                FrameKind::Request { source: None },
+                FrameKind::Request { source: other },
+                FrameKind::Reply { to: other },
+            ];
+            for kind in kinds.into_iter().chain([FrameKind::Announcement]) {
+                frames.push(NeighbourFrame { kind, address, from: HOST, to: None, tag: Some(TAG) });
+                frames.push(NeighbourFrame { kind, address, from: HOST, to: Some(MacAddress([2; 6])), tag: None });
             }
         }
         frames
@@ -269,7 +278,7 @@ mod tests {
     #[test]
     fn every_kind_of_both_families_comes_back() {
         for frame in frames() {
-            assert_eq!(Frame::parse(&frame.emit()), Some(frame));
+            assert_eq!(NeighbourFrame::parse(&frame.emit()), Some(frame));
         }
     }
 
@@ -290,7 +299,7 @@ mod tests {
         for at in [21, 70] {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert_eq!(Frame::parse(&changed), None);
+            assert_eq!(NeighbourFrame::parse(&changed), None);
         }
     }
 
@@ -300,7 +309,7 @@ mod tests {
             let mut bytes = frames()[which].emit();
             let at = at % bytes.len();
             bytes[at] = byte;
-            let _ = (Frame::parse(&bytes), Frame::parse(&bytes[..len.min(bytes.len())]));
+            let _ = (NeighbourFrame::parse(&bytes), NeighbourFrame::parse(&bytes[..len.min(bytes.len())]));
         }
     }
 }

@@ -8,6 +8,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::HostId;
 use crate::codec::{DecodeError, Reader};
 
+#[doc(hidden)]
+pub use crate::former_names::relay::*;
+
 /// The size of the header.
 pub const HEADER_BYTES: usize = 20;
 /// The first byte of a datagram on its way to a relay.
@@ -40,7 +43,7 @@ impl ShortId {
 
 /// The half of a relayed path that a datagram is on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Leg {
+pub enum RelayLeg {
     /// From its sender to the relay.
     ToRelay,
     /// From the relay to its receiver.
@@ -51,7 +54,7 @@ pub enum Leg {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RelayHeader {
     /// The half of the path.
-    pub leg: Leg,
+    pub leg: RelayLeg,
     /// The gossip tag of this hop's pair and direction.
     pub tag: [u8; 8],
     /// The receiver on the first leg, and the sender on the second.
@@ -67,8 +70,8 @@ impl RelayHeader {
     pub fn parse(datagram: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
         let mut reader = Reader::new(datagram);
         let leg = match reader.u8("relay leg")? {
-            TO_RELAY => Leg::ToRelay,
-            FROM_RELAY => Leg::FromRelay,
+            TO_RELAY => RelayLeg::ToRelay,
+            FROM_RELAY => RelayLeg::FromRelay,
             _ => return Err(DecodeError::Value { field: "relay leg" }),
         };
         check_version(&mut reader)?;
@@ -84,7 +87,7 @@ impl RelayHeader {
     #[must_use]
     pub fn emit(&self) -> [u8; HEADER_BYTES] {
         let mut out = [VERSION; HEADER_BYTES];
-        out[0] = if self.leg == Leg::ToRelay { TO_RELAY } else { FROM_RELAY };
+        out[0] = if self.leg == RelayLeg::ToRelay { TO_RELAY } else { FROM_RELAY };
         out[2..10].copy_from_slice(&self.tag);
         out[10..].copy_from_slice(&self.other.0);
         out
@@ -145,7 +148,7 @@ mod tests {
     #[test]
     fn header_has_the_documented_layout_and_needs_a_datagram_behind_it() {
         let host = HostId(std::array::from_fn(|at| at as u8));
-        let header = RelayHeader { leg: Leg::FromRelay, tag: [9; 8], other: ShortId::of(host) };
+        let header = RelayHeader { leg: RelayLeg::FromRelay, tag: [9; 8], other: ShortId::of(host) };
         let bytes = [0x31, 1, 9, 9, 9, 9, 9, 9, 9, 9, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 4];
         assert_eq!(header.emit(), bytes[..HEADER_BYTES]);
         assert_eq!(RelayHeader::parse(&bytes), Ok((header, &[4][..])));

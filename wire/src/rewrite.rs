@@ -5,12 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::checksum::{self, read_word, write_word};
 use crate::crc32c;
-use crate::icmp::{Quote, QuotedTransport};
+use crate::icmp::{QuotedPacket, QuotedTransport};
 use crate::packet::{Headers, Transport, protocol};
+
+#[doc(hidden)]
+pub use crate::former_names::rewrite::*;
 
 /// The content of a packet's transport checksum field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sums {
+pub enum ChecksumState {
     /// The finished checksum.
     Complete,
     /// The sum of the pseudo header, as in a packet whose checksum the device finishes.
@@ -19,14 +22,14 @@ pub enum Sums {
 
 /// A packet's new source and destination; `None` leaves one unchanged. Ports apply to TCP, UDP and SCTP only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Ends {
+pub struct AddressRewrite {
     /// Source address and port.
     pub src: Option<SocketAddr>,
     /// Destination address and port.
     pub dst: Option<SocketAddr>,
 }
 
-impl Ends {
+impl AddressRewrite {
     /// Whether both are of the family of `like`.
     fn fit(&self, like: IpAddr) -> bool {
         self.src.iter().chain(&self.dst).all(|end| end.is_ipv4() == like.is_ipv4())
@@ -39,7 +42,7 @@ impl Ends {
 /// Only the first fragment holds the ports and checksum, so in later fragments only the addresses are rewritten. The
 /// checksum of SCTP depends on the datagram's length, which a first fragment does not tell. There the caller must update
 /// it with [`crc32c::update_ports`].
-pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bool {
+pub fn ends(packet: &mut [u8], headers: &Headers, ends: &AddressRewrite, sums: ChecksumState) -> bool {
     if !ends.fit(headers.src) || packet.len() < usize::from(headers.l4_offset) {
         return false;
     }
@@ -80,12 +83,12 @@ pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bo
         }
     }
     match sums {
-        Sums::Pseudo => {
+        ChecksumState::Pseudo => {
             if let Some(sum) = read_word(packet, field) {
                 write_word(packet, field, checksum::add(checksum::add(sum, !old), new));
             }
         }
-        Sums::Complete => {
+        ChecksumState::Complete => {
             let is_udp = matches!(headers.transport, Transport::Udp(_));
             finish_transport(packet, field, is_udp, checksum::add(old, old_ports), checksum::add(new, new_ports));
         }
@@ -95,7 +98,7 @@ pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bo
 
 /// Rewrites the source and destination of the packet quoted in an ICMP error, and updates the error's own checksum.
 /// Returns false and changes nothing if the family differs.
-pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &Ends) -> bool {
+pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &QuotedPacket, ends: &AddressRewrite) -> bool {
     if !ends.fit(quote.src) {
         return false;
     }
@@ -142,7 +145,7 @@ pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &E
 
 /// Writes the ports of an SCTP packet, and updates its checksum if its length is known.
 #[cold]
-fn sctp_ports(sctp: &mut [u8], before: (u16, u16), ends: &Ends, len: Option<u16>) {
+fn sctp_ports(sctp: &mut [u8], before: (u16, u16), ends: &AddressRewrite, len: Option<u16>) {
     for (end, at) in [(ends.src, 0), (ends.dst, 2)] {
         if let Some(end) = end {
             write_word(sctp, at, end.port());
@@ -250,13 +253,13 @@ mod tests {
                 SocketAddr::new(ip, port)
             };
             let [src, dst, new_src, new_dst] = std::array::from_fn(|at| make(hosts[at], ports[at]));
-            let change = Ends {
+            let change = AddressRewrite {
                 src: (which & 1 != 0).then_some(new_src),
                 dst: (which & 2 != 0).then_some(new_dst),
             };
             let mut packet = datagram(src, dst, kind, &payload);
             let headers = Headers::parse(&packet).unwrap();
-            prop_assert!(ends(&mut packet, &headers, &change, Sums::Complete));
+            prop_assert!(ends(&mut packet, &headers, &change, ChecksumState::Complete));
             let expected = datagram(change.src.unwrap_or(src), change.dst.unwrap_or(dst), kind, &payload);
             // Zero and 0xffff are the same sum; only UDP tells them apart.
             let headers = Headers::parse(&packet).unwrap();
@@ -286,13 +289,13 @@ mod tests {
             prop_assert!(len > 0);
             let error = &mut buffer[..len];
             let headers = Headers::parse(error).unwrap();
-            let quote = Quote::parse(error, &headers).unwrap();
+            let quote = QuotedPacket::parse(error, &headers).unwrap();
             let to = end(&to);
-            let done = quoted_ends(error, &headers, &quote, &Ends { src: None, dst: Some(to) });
+            let done = quoted_ends(error, &headers, &quote, &AddressRewrite { src: None, dst: Some(to) });
             prop_assert!(done);
             let headers = Headers::parse(error).unwrap();
             prop_assert!(checksum::verify_transport(error, &headers));
-            let quote = Quote::parse(error, &headers).unwrap();
+            let quote = QuotedPacket::parse(error, &headers).unwrap();
             prop_assert_eq!(quote.dst, to.ip());
             let expected = match quote.transport {
                 QuotedTransport::Tcp { src_port, dst_port, .. } | QuotedTransport::Udp { src_port, dst_port } => {
@@ -307,11 +310,11 @@ mod tests {
         fn nothing_panics_on_hostile_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..120), v6 in any::<bool>()) {
             let Ok(headers) = Headers::parse(&bytes) else { return Ok(()) };
             let to = if v6 { end("[fd42::1]:1") } else { end("10.0.0.1:1") };
-            let change = Ends { src: Some(to), dst: Some(to) };
+            let change = AddressRewrite { src: Some(to), dst: Some(to) };
             let mut copy = bytes.clone();
-            ends(&mut copy, &headers, &change, Sums::Complete);
+            ends(&mut copy, &headers, &change, ChecksumState::Complete);
             prop_assert_eq!(copy.len(), bytes.len());
-            if let Some(quote) = Quote::parse(&bytes, &headers) {
+            if let Some(quote) = QuotedPacket::parse(&bytes, &headers) {
                 quoted_ends(&mut copy, &headers, &quote, &change);
             }
         }
@@ -325,7 +328,7 @@ mod tests {
         let length = headers.total_len - headers.l4_offset;
         let pseudo = |dst: SocketAddr| checksum::pseudo_header(src.ip(), dst.ip(), protocol::TCP, length);
         packet[36..38].copy_from_slice(&pseudo(dst).to_be_bytes());
-        assert!(ends(&mut packet, &headers, &Ends { src: None, dst: Some(to) }, Sums::Pseudo));
+        assert!(ends(&mut packet, &headers, &AddressRewrite { src: None, dst: Some(to) }, ChecksumState::Pseudo));
         assert_eq!(packet[36..38], pseudo(to).to_be_bytes());
         assert_eq!(packet[22..24], to.port().to_be_bytes());
     }
@@ -336,10 +339,15 @@ mod tests {
         packet[26..28].fill(0);
         let headers = Headers::parse(&packet).unwrap();
         let before = packet.clone();
-        let other = Ends { src: None, dst: Some(end("[fd42::1]:53")) };
-        assert!(!ends(&mut packet, &headers, &other, Sums::Complete));
+        let other = AddressRewrite { src: None, dst: Some(end("[fd42::1]:53")) };
+        assert!(!ends(&mut packet, &headers, &other, ChecksumState::Complete));
         assert_eq!(packet, before);
-        assert!(ends(&mut packet, &headers, &Ends { src: None, dst: Some(end("10.42.2.7:53")) }, Sums::Complete));
+        assert!(ends(
+            &mut packet,
+            &headers,
+            &AddressRewrite { src: None, dst: Some(end("10.42.2.7:53")) },
+            ChecksumState::Complete
+        ));
         assert_eq!(packet[26..28], [0, 0]);
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::{Subcommand, ValueEnum};
-use overlay_wire::service::{Algorithm, Health, LocalityMode, OnFail, ServicePort, Span};
+use overlay_wire::service::{BalancingAlgorithm, Health, LocalityMode, OnFail, ServicePort, TimeSpan};
 
 use super::{NameOr, name_or_address};
 
@@ -44,16 +44,16 @@ pub(crate) struct ServiceArgs {
     pub(crate) vip: Vec<IpAddr>,
     /// How an instance is chosen: rr, random, least_conn, maglev, source_hash or ewma.
     #[arg(long, value_name = "WAY")]
-    pub(crate) lb: Option<Algorithm>,
+    pub(crate) lb: Option<BalancingAlgorithm>,
     /// How long a client keeps its instance after its last connection; 0s: not at all.
     #[arg(long, value_name = "TIME")]
-    pub(crate) affinity: Option<Span>,
+    pub(crate) affinity: Option<TimeSpan>,
     /// When nearby instances are preferred.
     #[arg(long, value_enum)]
     pub(crate) locality: Option<LocalityArg>,
     /// How long connections may last once their instance is out of rotation.
     #[arg(long, value_name = "TIME")]
-    pub(crate) drain: Option<Span>,
+    pub(crate) drain: Option<TimeSpan>,
     /// What becomes of the connections of an instance that fails its checks.
     #[arg(long, value_enum)]
     pub(crate) on_fail: Option<OnFailArg>,
@@ -214,13 +214,13 @@ pub(crate) struct InstanceArgs {
     pub(crate) check_http: Option<String>,
     /// A TTL check, which must be marked as passing at least this often: `overlayctl check pass`.
     #[arg(long, value_name = "TIME")]
-    pub(crate) check_ttl: Option<Span>,
+    pub(crate) check_ttl: Option<TimeSpan>,
     /// The time between two checks.
     #[arg(long, value_name = "TIME", default_value = "10s")]
-    pub(crate) interval: Span,
+    pub(crate) interval: TimeSpan,
     /// The timeout for each check.
     #[arg(long, value_name = "TIME", default_value = "2s")]
-    pub(crate) timeout: Span,
+    pub(crate) timeout: TimeSpan,
     /// Failures in a row until it is critical.
     #[arg(long, default_value_t = 3)]
     pub(crate) fall: u8,

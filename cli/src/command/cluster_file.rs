@@ -13,7 +13,7 @@ use overlay_control::first_names;
 use overlay_definitions::definition::{Definition, HostDefinition, is_covered_grant};
 use overlay_definitions::file::{self, ClusterFile, SecretSources};
 use overlay_routes::ValidationError;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::{Value, json};
 
 use self::submission::{
@@ -104,11 +104,12 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<HostDefinition, ApiEr
             "correct it; `overlayctl diff` lists all its errors",
         ));
     }
-    if let Some(Definition::Host(host)) = file.definitions.remove(&Key::new(Kind::HOST, name)) {
+    if let Some(Definition::Host(host)) = file.definitions.remove(&DefinitionId::new(DefinitionKind::HOST, name)) {
         return Ok(host);
     }
 
-    let hosts = first_names(file.definitions.keys().filter(|key| key.kind == Kind::HOST).map(|key| &key.name));
+    let hosts =
+        first_names(file.definitions.keys().filter(|key| key.kind == DefinitionKind::HOST).map(|key| &key.name));
     if hosts.is_empty() {
         return Err(refused("it records no host".to_owned(), "leave --file out, and give this host's --subnet"));
     }
@@ -126,7 +127,7 @@ fn compare(context: &mut Context<'_>, args: &DiffArgs) -> CliResult {
     };
 
     let ended = first_names(
-        accepted.before.on_trial.iter().filter(|key| accepted.effects.contains_key(key)).map(Key::to_string),
+        accepted.before.on_trial.iter().filter(|key| accepted.effects.contains_key(key)).map(DefinitionId::to_string),
     );
     accepted
         .notes
@@ -148,8 +149,8 @@ fn compare(context: &mut Context<'_>, args: &DiffArgs) -> CliResult {
 }
 
 /// Returns the differences that `apply` would leave as they are, and only mention.
-fn remaining_differences(AcceptedFile { before, desired, .. }: &AcceptedFile) -> Vec<(Key, DefinitionEffect)> {
-    let effect = |key: &Key, definition: &Definition| match (before.definitions.get(key), definition) {
+fn remaining_differences(AcceptedFile { before, desired, .. }: &AcceptedFile) -> Vec<(DefinitionId, DefinitionEffect)> {
+    let effect = |key: &DefinitionId, definition: &Definition| match (before.definitions.get(key), definition) {
         (Some(Definition::Host(member)), Definition::Host(host)) => {
             (!member.satisfies(host)).then_some(DefinitionEffect::Changed)
         }
@@ -162,8 +163,9 @@ fn remaining_differences(AcceptedFile { before, desired, .. }: &AcceptedFile) ->
 }
 
 fn print_differences(output: &mut Output, accepted: &AcceptedFile) -> Result<(), CliError> {
-    let lines =
-        |key: &Key| difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key));
+    let lines = |key: &DefinitionId| {
+        difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key))
+    };
 
     if output.json {
         let mut changes = Vec::new();
@@ -220,7 +222,7 @@ fn print_applied(output: &mut Output, accepted: &AcceptedFile, notes: &[String])
 
     output.flush()?;
     if !accepted.kept.is_empty() {
-        let kept = first_names(accepted.kept.iter().map(Key::to_string));
+        let kept = first_names(accepted.kept.iter().map(DefinitionId::to_string));
         output.remark(&format!("the file lacks {kept}, which --prune would remove"));
     }
     Ok(())
@@ -228,17 +230,17 @@ fn print_applied(output: &mut Output, accepted: &AcceptedFile, notes: &[String])
 
 /// Returns the warnings about services whose rules for requests have changed.
 fn mesh_warnings(context: &mut Context<'_>, accepted: &AcceptedFile) -> Vec<String> {
-    let changed = accepted.effects.keys().filter(|key| key.kind == Kind::SERVICE_RULES);
+    let changed = accepted.effects.keys().filter(|key| key.kind == DefinitionKind::SERVICE_RULES);
     let rules = changed.filter_map(|key| Some((key.clone(), accepted.desired.get(key)?.clone())));
 
     // The change is active, so a failed lookup must not fail the command.
     mesh::warnings_for_file(context, &rules.collect()).unwrap_or_default()
 }
 
-fn key_json(key: &Key) -> Value {
+fn key_json(key: &DefinitionId) -> Value {
     json!({ "kind": key.kind.name(), "name": key.name })
 }
 
-fn change_json(key: &Key, effect: DefinitionEffect) -> Value {
+fn change_json(key: &DefinitionId, effect: DefinitionEffect) -> Value {
     json!({ "kind": key.kind.name(), "name": key.name, "effect": effect.name() })
 }

@@ -13,7 +13,7 @@ use overlay_definitions::definition::key_named;
 use overlay_definitions::{Definition, file};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, KeyTable};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
 pub(super) use self::current::{CurrentDefinitions, DaemonRelease, to_json};
@@ -26,25 +26,25 @@ use crate::output::{CliError, CliResult};
 
 /// A definition with its keys.
 pub(super) struct DefinitionDraft {
-    key: Key,
+    key: DefinitionId,
     pub(super) table: KeyTable,
 }
 
 /// The error for a fault in a definition.
-pub(super) fn usage(kind: Kind, fault: ValidationError) -> ApiError {
-    let page = if matches!(kind, Kind::SERVICE_RULES | Kind::MESH) { "mesh" } else { "sites" };
+pub(super) fn usage(kind: DefinitionKind, fault: ValidationError) -> ApiError {
+    let page = if matches!(kind, DefinitionKind::SERVICE_RULES | DefinitionKind::MESH) { "mesh" } else { "sites" };
     let next = format!("correct it; docs/reference/{page}.md describes every key");
     ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), next)
 }
 
 impl DefinitionDraft {
     /// The definition in effect.
-    pub(super) fn read(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Self, CliError> {
+    pub(super) fn read(context: &mut Context<'_>, kind: DefinitionKind, name: &str) -> Result<Self, CliError> {
         Self::find(context, kind, name)?.ok_or_else(|| not_listed(kind.noun(), name))
     }
 
     /// The definition in effect, if there is one.
-    pub(super) fn find(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Option<Self>, CliError> {
+    pub(super) fn find(context: &mut Context<'_>, kind: DefinitionKind, name: &str) -> Result<Option<Self>, CliError> {
         let key = key(kind, name)?;
         let found = read_http(context, Some(&key))?.remove(&key);
         Ok(found.and_then(|definition| definition.keys().cloned()).map(|table| Self { key, table }))
@@ -63,8 +63,10 @@ pub(super) struct KeyEdits<'a> {
 }
 
 impl<'a> KeyEdits<'a> {
-    pub(super) fn parse(kind: Kind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
-        if unset.iter().any(|key| key == "hosts") && !matches!(kind, Kind::SERVICE_RULES | Kind::MESH) {
+    pub(super) fn parse(kind: DefinitionKind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
+        if unset.iter().any(|key| key == "hosts")
+            && !matches!(kind, DefinitionKind::SERVICE_RULES | DefinitionKind::MESH)
+        {
             let why = "it cannot be removed; name other hosts with --hosts";
             return Err(usage(kind, ValidationError::new("hosts", why)));
         }
@@ -100,12 +102,12 @@ pub(super) enum EditBase {
 }
 
 /// Returns the key for a name as the user has written it.
-pub(super) fn key(kind: Kind, name: &str) -> Result<Key, ApiError> {
+pub(super) fn key(kind: DefinitionKind, name: &str) -> Result<DefinitionId, ApiError> {
     key_named(kind, name).map_err(|fault| usage(kind, fault))
 }
 
 /// Writes the text of a definition of sites or the mesh as TOML, with its secrets.
-pub(super) fn to_toml(key: &Key, text: &str) -> String {
+pub(super) fn to_toml(key: &DefinitionId, text: &str) -> String {
     file::emit(&Definition::parse(key, text).map(|definition| (key.clone(), definition)).into_iter().collect())
 }
 
@@ -119,7 +121,7 @@ pub(super) fn set_list(table: &mut KeyTable, key: &str, values: &[impl ToString]
 /// Gives one definition the text that `edit` returns, and prints the outcome. See [`update()`].
 pub(super) fn write(
     context: &mut Context<'_>,
-    key: &Key,
+    key: &DefinitionId,
     trial: &TrialArgs,
     done: &str,
     edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Option<String>, CliError>,
@@ -130,7 +132,7 @@ pub(super) fn write(
     context.print_change(updated.into_done(done), done)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialArgs) -> CliResult {
+pub(super) fn remove(context: &mut Context<'_>, kind: DefinitionKind, name: &str, trial: &TrialArgs) -> CliResult {
     let key = key(kind, name)?;
     let done = format!("the {} {} is removed", kind.noun(), key.name);
     write(context, &key, trial, &done, |_, _| Ok(None))
@@ -154,7 +156,7 @@ pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Opti
 }
 
 /// Parses `KEY=VALUE`. A value that is not valid TOML is a text.
-fn parse_setting(kind: Kind, setting: &str) -> Result<KeyTable, ApiError> {
+fn parse_setting(kind: DefinitionKind, setting: &str) -> Result<KeyTable, ApiError> {
     let (key, value) =
         setting.split_once('=').ok_or_else(|| usage(kind, ValidationError::new("--set", "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));
@@ -183,7 +185,7 @@ mod tests {
 
     #[test]
     fn settings_are_toml_or_text_and_join_their_tables() {
-        let (mut table, parse_setting) = (KeyTable::new(), |setting| parse_setting(Kind::SITE, setting));
+        let (mut table, parse_setting) = (KeyTable::new(), |setting| parse_setting(DefinitionKind::SITE, setting));
         for setting in
             ["compress=true", "rate_limit.rate=10/s", "rate_limit.burst = 5", "sources=['10.0.0.0/8']", "a=1#2"]
         {

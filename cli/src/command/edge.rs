@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use overlay_control::api::{ApiError, Done, EdgeAddress, EdgeReport, EgressInfo, LocalEdgeRole, call};
 use overlay_control::codes::{Code, exit};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{self, Exit, Public, Purpose, TrafficPolicy};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{self, EdgePurpose, EgressSpec, PublicAddresses, TrafficPolicy};
 
 use super::definition::{self, to_json};
 use super::{Context, endpoint, not_listed};
@@ -62,8 +62,8 @@ pub(super) fn egress(context: &mut Context<'_>, verb: EgressCommand) -> CliResul
     match verb {
         EgressCommand::Add(args) => {
             let EgressArgs { name, labels, addresses, via, to, except } = *args;
-            let exit = Exit { addresses, gateways: via, to, except };
-            let rule = edge::Egress { labels: endpoint::labels(labels)?, exit };
+            let exit = EgressSpec { addresses, gateways: via, to, except };
+            let rule = edge::EgressDefinition { labels: endpoint::labels(labels)?, exit };
             // The daemon's first note names the gateway, which is the line of success.
             let answer = write_rule(context, &name, Some(&rule))?;
             return context.print_change(answer, "the rule is active");
@@ -105,8 +105,8 @@ pub(super) fn egress(context: &mut Context<'_>, verb: EgressCommand) -> CliResul
     Ok(exit::OK)
 }
 
-fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::Egress>) -> Result<Done, CliError> {
-    let key = Key::new(Kind::EGRESS, name);
+fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::EgressDefinition>) -> Result<Done, CliError> {
+    let key = DefinitionId::new(DefinitionKind::EGRESS, name);
     let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
         Ok(vec![current.change(&key, rule.map(to_json))])
     })?;
@@ -131,7 +131,11 @@ impl PublicAddressArgs {
     }
 
     /// Applies them to a service's public address. Returns `None` if the address is to be removed.
-    pub(super) fn apply(&self, name: &str, before: Option<Public>) -> Result<Option<Public>, ApiError> {
+    pub(super) fn apply(
+        &self,
+        name: &str,
+        before: Option<PublicAddresses>,
+    ) -> Result<Option<PublicAddresses>, ApiError> {
         if self.no_public {
             return Ok(None);
         }
@@ -152,7 +156,7 @@ impl PublicAddressArgs {
 }
 
 /// A service's public addresses, for `service show`.
-pub(super) fn public_summary(public: &Public) -> String {
+pub(super) fn public_summary(public: &PublicAddresses) -> String {
     let hosts = if public.hosts.is_empty() { "any host".to_owned() } else { units::list(&public.hosts) };
     let local = if public.traffic == TrafficPolicy::Local { " with an instance" } else { "" };
     format!("{}, announced by {hosts}{local}", units::list(&public.addresses))
@@ -218,14 +222,14 @@ fn selector_text(rule: &EgressInfo) -> String {
     units::list(&labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
 }
 
-fn destinations(exit: &Exit) -> String {
+fn destinations(exit: &EgressSpec) -> String {
     let to = if exit.to.is_empty() { "outside".to_owned() } else { units::list(&exit.to) };
     if exit.except.is_empty() { to } else { format!("{to} except {}", units::list(&exit.except)) }
 }
 
 /// The announcer of each of its addresses.
 fn gateway(rule: &EgressInfo, report: &EdgeReport) -> String {
-    let own = report.addresses.iter().filter(|it| it.purpose == Purpose::Egress && it.name == rule.name);
+    let own = report.addresses.iter().filter(|it| it.purpose == EdgePurpose::Egress && it.name == rule.name);
     let mut hosts: Vec<&str> = own.map(|it| it.announcer.as_deref().unwrap_or("none")).collect();
     hosts.dedup();
     units::list(&hosts)

@@ -7,7 +7,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RoutePlan, RouteQuery};
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
@@ -204,7 +204,7 @@ pub(super) fn link(
 }
 
 /// Parses labels from the command line.
-pub(super) fn labels(args: Vec<String>) -> Result<Labels, ApiError> {
+pub(super) fn labels(args: Vec<String>) -> Result<LabelSet, ApiError> {
     let pair = |word: String| match word.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(no_label(&word, "a label is KEY=VALUE")),

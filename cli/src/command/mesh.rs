@@ -15,9 +15,9 @@ use overlay_definitions::{DefinitionSet, file};
 use overlay_routes::ValidationError;
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::KeyTable as Keys;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::gossip::Labels;
-use overlay_wire::service::{Definition, MESH_META};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::service::{MESH_META, ServiceDefinition};
 use serde_json::json;
 
 use super::Context;
@@ -32,8 +32,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: MeshCommand) -> CliResult {
     match verb {
         MeshCommand::Status => status(context)?,
         MeshCommand::Set(SettingArgs { set, unset, trial }) => {
-            let key = definition::key(Kind::MESH, mesh::NAME)?;
-            let settings = KeyEdits::parse(Kind::MESH, &set, &unset)?;
+            let key = definition::key(DefinitionKind::MESH, mesh::NAME)?;
+            let settings = KeyEdits::parse(DefinitionKind::MESH, &set, &unset)?;
             return definition::write(context, &key, &trial, "the mesh's settings are active", |_, current| {
                 Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
             });
@@ -44,7 +44,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: MeshCommand) -> CliResult {
                 ProxyContainer {
                     endpoint: MESH_NAME,
                     netns: &netns.name,
-                    labels: Labels::new(),
+                    labels: LabelSet::new(),
                     settings: &[REUSE_PORTS],
                 },
             )?;
@@ -56,7 +56,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: MeshCommand) -> CliResult {
 
 fn status(context: &mut Context<'_>) -> Result<(), CliError> {
     let status = context.call(call::mesh::Status)?;
-    let settings = DefinitionDraft::find(context, Kind::MESH, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
+    let settings =
+        DefinitionDraft::find(context, DefinitionKind::MESH, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
     let mut faults = context.call(call::Status)?.fallbacks;
     faults.retain(|fallback| fallback.code == ProblemCode::MeshFaultInjected.name());
 
@@ -114,7 +115,7 @@ pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
 
 /// A service's rules for requests, if it has any.
 pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<DefinitionDraft> {
-    let answer = DefinitionDraft::find(context, Kind::SERVICE_RULES, service);
+    let answer = DefinitionDraft::find(context, DefinitionKind::SERVICE_RULES, service);
     or_default(context, answer)
 }
 
@@ -125,7 +126,7 @@ pub(super) fn warnings(
     name: &str,
     rules: Option<&str>,
     service: Option<&ServiceInfo>,
-    written: Option<&Definition>,
+    written: Option<&ServiceDefinition>,
 ) -> Vec<String> {
     let text = match rules {
         Some(text) => text,
@@ -142,12 +143,12 @@ pub(super) fn warnings(
 /// The warnings for all services that a file puts into the mesh.
 pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
-    if file.keys().all(|key| key.kind != Kind::SERVICE_RULES) {
+    if file.keys().all(|key| key.kind != DefinitionKind::SERVICE_RULES) {
         return Ok(all);
     }
 
     for service in context.call(call::service::List)? {
-        if let Some(rules) = file.get(&Key::new(Kind::SERVICE_RULES, &service.name)) {
+        if let Some(rules) = file.get(&DefinitionId::new(DefinitionKind::SERVICE_RULES, &service.name)) {
             all.extend(warnings(&service.name, Some(&rules.to_text()), Some(&service), None));
         }
     }
@@ -156,7 +157,7 @@ pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet)
 
 /// The options about a service's rules. Files that they name have been read.
 pub(super) struct RulesEdit<'a> {
-    key: Key,
+    key: DefinitionId,
     args: &'a HttpArgs,
     replacement: Option<Keys>,
     settings: KeyEdits<'a>,
@@ -165,10 +166,10 @@ pub(super) struct RulesEdit<'a> {
 impl<'a> RulesEdit<'a> {
     pub(super) fn parse(name: &str, args: &'a HttpArgs) -> Result<Self, ApiError> {
         Ok(Self {
-            key: definition::key(Kind::SERVICE_RULES, name)?,
+            key: definition::key(DefinitionKind::SERVICE_RULES, name)?,
             args,
             replacement: args.rules.as_deref().map(read_rules).transpose()?,
-            settings: KeyEdits::parse(Kind::SERVICE_RULES, &args.http_set, &args.http_unset)?,
+            settings: KeyEdits::parse(DefinitionKind::SERVICE_RULES, &args.http_set, &args.http_unset)?,
         })
     }
 
@@ -189,7 +190,8 @@ impl<'a> RulesEdit<'a> {
         if let Some(key) = overlay_routes::site::table(&text).ok().as_ref().and_then(misplaced_key) {
             return Err(misplaced(&self.key.name, key));
         }
-        ServiceRules::parse(&self.key.name, &text).map_err(|fault| definition::usage(Kind::SERVICE_RULES, fault))?;
+        ServiceRules::parse(&self.key.name, &text)
+            .map_err(|fault| definition::usage(DefinitionKind::SERVICE_RULES, fault))?;
         Ok(Some(current.change(&self.key, Some(text))))
     }
 
@@ -251,7 +253,7 @@ fn is_labelled(service: &ServiceInfo) -> bool {
 fn read_rules(path: &Path) -> Result<Keys, ApiError> {
     let refused = |fault: ValidationError| ApiError {
         what: format!("{} was refused", path.display()),
-        ..definition::usage(Kind::SERVICE_RULES, fault)
+        ..definition::usage(DefinitionKind::SERVICE_RULES, fault)
     };
     let table = file::parse_table(&definition::read_text(path)?).map_err(refused)?;
     if ["service", "mesh_service"].iter().any(|name| table.get(*name).is_some_and(serde_json::Value::is_object)) {

@@ -3,7 +3,7 @@
 use overlay_control::api::{Done, NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
 use overlay_control::{Call, Code};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::Context;
@@ -117,7 +117,7 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), CliError
     let names: Vec<String> =
         network.endpoints.iter().map(|name| containers.of(name).unwrap_or_else(|| name.clone())).collect();
     text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
-    let key = Key::new(Kind::NETWORK, &network.name);
+    let key = DefinitionId::new(DefinitionKind::NETWORK, &network.name);
     let trials = call_if_known(context, call::definition::Trials)?.unwrap_or_default();
     if let Some(trial) = trials.iter().find(|trial| trial.keys.contains(&key)) {
         text.push_str(&format!("  on trial   until {}\n", trial.until.to_short_string()));

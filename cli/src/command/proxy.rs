@@ -10,9 +10,9 @@ use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
 use overlay_routes::proxy::refuse_credentials;
 use overlay_routes::site::{self, KeyTable as Keys};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::edge::MAX_HOSTS;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use serde_json::json;
 
 use super::definition::{self, CurrentDefinitions, DefinitionDraft, EditBase, KeyEdits};
@@ -35,7 +35,7 @@ const HAND_OVER_POLL: Duration = Duration::from_millis(250);
 pub(super) struct ProxyContainer<'a> {
     pub(super) endpoint: &'a str,
     pub(super) netns: &'a str,
-    pub(super) labels: Labels,
+    pub(super) labels: LabelSet,
     /// Keys and values below `net.ipv4`.
     pub(super) settings: &'a [(&'a str, &'a str)],
 }
@@ -44,7 +44,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
     match verb {
         ProxyCommand::Add(args) => return define(context, EditBase::Empty, &args),
         ProxyCommand::Set(args) => return define(context, EditBase::Active, &args),
-        ProxyCommand::Rm(RemoveArgs { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
+        ProxyCommand::Rm(RemoveArgs { name, trial }) => {
+            return definition::remove(context, DefinitionKind::PROXY, &name, &trial);
+        }
         ProxyCommand::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
@@ -54,7 +56,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
             }
         }
         ProxyCommand::Show { name } => {
-            let draft = DefinitionDraft::read(context, Kind::PROXY, &name)?;
+            let draft = DefinitionDraft::read(context, DefinitionKind::PROXY, &name)?;
             let found = context.call(call::site::List)?.proxies.into_iter().find(|proxy| proxy.name == name);
             let proxy = found.ok_or_else(|| not_listed("proxy", &name))?;
             if context.output.json {
@@ -67,7 +69,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
         ProxyCommand::Addresses { name } => return print_addresses(context, name.as_deref()),
         ProxyCommand::Ca { local } => print_authorities(context, local)?,
         ProxyCommand::Attach(netns) => {
-            let labels = Labels::from([("proxy".to_owned(), own_proxy(context)?)]);
+            let labels = LabelSet::from([("proxy".to_owned(), own_proxy(context)?)]);
             attach(
                 context,
                 ProxyContainer {
@@ -84,8 +86,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
 }
 
 fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliResult {
-    let key = definition::key(Kind::PROXY, &args.name)?;
-    let settings = KeyEdits::parse(Kind::PROXY, &args.settings.set, &args.settings.unset)?;
+    let key = definition::key(DefinitionKind::PROXY, &args.name)?;
+    let settings = KeyEdits::parse(DefinitionKind::PROXY, &args.settings.set, &args.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
     let text_with = |hosts: &[String], current: &CurrentDefinitions| {
@@ -105,7 +107,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliRe
         // A pasted token must not even reach the daemon.
         let text = settings.apply(table);
         let checked = site::table(&text).and_then(|table| refuse_credentials(&table));
-        checked.map_err(|fault| definition::usage(Kind::PROXY, fault))?;
+        checked.map_err(|fault| definition::usage(DefinitionKind::PROXY, fault))?;
         Ok::<_, CliError>(Some(text))
     };
 

@@ -11,7 +11,7 @@ use overlay_dataplane::history::{
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_wire::Prefix;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::policy::recorded::{Coverage, MAX_SECONDS, RecordedOutcome};
+use overlay_wire::policy::recorded::{MAX_SECONDS, RecordedOutcome, RecordingCoverage};
 use overlay_wire::policy::{PolicySet, project};
 use serde_json::json;
 
@@ -79,7 +79,7 @@ pub(super) fn record(context: &mut Context<'_>, length: Option<Duration>, stop: 
 }
 
 /// Says what one host's recording lacks.
-fn losses(coverage: &Coverage) -> Vec<String> {
+fn losses(coverage: &RecordingCoverage) -> Vec<String> {
     let gaps =
         coverage.gaps.iter().map(|(from, to)| format!("its daemon was down from {} to {}", time(*from), time(*to)));
     let full = coverage.full_since.map(|since| format!("its recording has been full since {}", time(since)));

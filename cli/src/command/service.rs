@@ -6,7 +6,7 @@ mod listener;
 use overlay_control::api::{ApiError, InstanceInfo, MeshServiceInfo, ServiceInfo, call};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::service::claim::SiteClaim;
-use overlay_wire::service::{CheckSpec, Probe, Registration, ServicePort};
+use overlay_wire::service::{CheckProbe, CheckSpec, Registration, ServicePort};
 use serde::Serialize;
 
 use super::definition::{DefinitionDraft, EditBase};
@@ -296,12 +296,12 @@ fn registration(context: &mut Context<'_>, args: &InstanceArgs) -> Result<Regist
                 listener => listener.into(),
             }
         };
-        probes.push(Probe::Tcp(to));
+        probes.push(CheckProbe::Tcp(to));
     }
     if let Some(url) = &args.check_http {
-        probes.push(Probe::Http(if url.starts_with('/') { format!("http://{own}{url}") } else { url.clone() }));
+        probes.push(CheckProbe::Http(if url.starts_with('/') { format!("http://{own}{url}") } else { url.clone() }));
     }
-    probes.extend(args.check_ttl.map(Probe::Ttl));
+    probes.extend(args.check_ttl.map(CheckProbe::Ttl));
     let check = |probe| CheckSpec {
         interval: args.interval,
         timeout: args.timeout.min(args.interval),
@@ -349,7 +349,7 @@ fn show_check(context: &mut Context<'_>, id: &str) -> CliResult {
     }
     let CheckSpec { interval, timeout, fall, rise, .. } = check.spec;
     let mut fields = vec![("service", check.service), ("instance", check.instance), ("what", check.name)];
-    if !matches!(check.spec.probe, Probe::Ttl(_)) {
+    if !matches!(check.spec.probe, CheckProbe::Ttl(_)) {
         fields.push(("runs", format!("every {interval}, for at most {timeout}; fall {fall}, rise {rise}")));
     }
     fields.extend(check.output.lines().map(|line| ("said", line.to_owned())));

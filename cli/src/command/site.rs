@@ -13,7 +13,7 @@ use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, CertificateSource, KeyTable as Keys};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::{Value, json};
 
 use super::cluster_file::submission::{ActiveDefinitions, FileSubmission, PruneScope, SubmitMode};
@@ -29,10 +29,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
     match verb {
         SiteCommand::Add(args) => define(context, EditBase::Empty, &args),
         SiteCommand::Set(args) => define(context, EditBase::Active, &args),
-        SiteCommand::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
+        SiteCommand::Rm(RemoveArgs { name, trial }) => definition::remove(context, DefinitionKind::SITE, &name, &trial),
         SiteCommand::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
         SiteCommand::Disallow(RemoveArgs { name, trial }) => {
-            definition::remove(context, Kind::DELEGATION, &name, &trial)
+            definition::remove(context, DefinitionKind::DELEGATION, &name, &trial)
         }
         SiteCommand::Forget { name } => {
             let done = format!("{name} has only the guards of its definitions and running containers");
@@ -71,8 +71,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
 }
 
 fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> CliResult {
-    let key = definition::key(Kind::DELEGATION, name)?;
-    let settings = KeyEdits::parse(Kind::DELEGATION, &args.set, &args.unset)?;
+    let key = definition::key(DefinitionKind::DELEGATION, name)?;
+    let settings = KeyEdits::parse(DefinitionKind::DELEGATION, &args.set, &args.unset)?;
     let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
 
     definition::write(context, &key, &args.trial, &done, |_, current| {
@@ -83,8 +83,8 @@ fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &Setting
 }
 
 fn define(context: &mut Context<'_>, start: EditBase, args: &SiteArgs) -> CliResult {
-    let key = definition::key(Kind::SITE, &args.name)?;
-    let settings = KeyEdits::parse(Kind::SITE, &args.settings.set, &args.settings.unset)?;
+    let key = definition::key(DefinitionKind::SITE, &args.name)?;
+    let settings = KeyEdits::parse(DefinitionKind::SITE, &args.settings.set, &args.settings.unset)?;
     let name = &key.name;
     let done = format!("the site {name} is active");
 
@@ -165,10 +165,11 @@ fn read_file(path: &Path) -> Result<ClusterFile, ApiError> {
 }
 
 /// Sites and the rules of services may be kept in separate files, and one must not remove the contents of the other.
-fn kinds_to_prune(desired: &DefinitionSet) -> Vec<Kind> {
-    let has = |kinds: &[Kind]| desired.keys().any(|key| kinds.contains(&key.kind));
-    let sites = has(&[Kind::PROXY, Kind::SITE, Kind::DELEGATION]).then_some(Kind::SITE);
-    sites.into_iter().chain(has(&[Kind::SERVICE_RULES]).then_some(Kind::SERVICE_RULES)).collect()
+fn kinds_to_prune(desired: &DefinitionSet) -> Vec<DefinitionKind> {
+    let has = |kinds: &[DefinitionKind]| desired.keys().any(|key| kinds.contains(&key.kind));
+    let sites =
+        has(&[DefinitionKind::PROXY, DefinitionKind::SITE, DefinitionKind::DELEGATION]).then_some(DefinitionKind::SITE);
+    sites.into_iter().chain(has(&[DefinitionKind::SERVICE_RULES]).then_some(DefinitionKind::SERVICE_RULES)).collect()
 }
 
 /// Applies a site file as `apply` would, but reports as the commands for single sites do.
@@ -255,7 +256,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), CliError> {
     }
     fields.extend(info.notes.iter().map(|note| ("note", note.clone())));
     output.fields(&format!("site {}", info.name), &fields)?;
-    output.text(&format!("\n{}", definition::to_toml(&Key::new(Kind::SITE, &info.name), text)))
+    output.text(&format!("\n{}", definition::to_toml(&DefinitionId::new(DefinitionKind::SITE, &info.name), text)))
 }
 
 /// The sites and proxies in one line, for `status`.

@@ -25,7 +25,7 @@ use overlay_control::api::{DnsRequest, DnsStatus, NatRequest, PortProtocol, Publ
 use overlay_control::api::{LimitInfo, LimitRate, Trace, TraceOutcome, TraceStep};
 use overlay_control::api::{RecoveryHost, RecoveryReport};
 use overlay_control::codes::Code;
-use overlay_wire::definition::{Key, Kind, VersionId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
 use overlay_wire::gossip::NetworkMode;
 use overlay_wire::{Encapsulation, HostId, Prefix, service};
 
@@ -564,11 +564,11 @@ pub(crate) fn answer(request: &Request) -> Answer {
                 service: "web".into(),
                 health: service::Health::Critical,
                 output: "503 Service Unavailable\nthe database is down".into(),
-                spec: service::CheckSpec::new(service::Probe::Http("http://10.42.1.4/health".into())),
+                spec: service::CheckSpec::new(service::CheckProbe::Http("http://10.42.1.4/health".into())),
             }])))
         }
         Request::Kubernetes(_) => Response::Kubernetes(overlay_control::api::KubernetesStatus {
-            position: Some(overlay_wire::kubernetes::Position { session: 7, number: 3 }),
+            position: Some(overlay_wire::kubernetes::SyncPosition { session: 7, number: 3 }),
             changed: Some(Timestamp::from_unix_ms(1_700_000_000_000)),
             service_ranges: vec!["10.96.0.0/12".parse().expect("a prefix")],
             services: 12,
@@ -628,11 +628,14 @@ fn web() -> ServiceInfo {
         ejected: false,
     };
     ServiceInfo {
-        public: Some(overlay_wire::edge::Public { addresses: vec![[192, 0, 2, 80].into()], ..Default::default() }),
+        public: Some(overlay_wire::edge::PublicAddresses {
+            addresses: vec![[192, 0, 2, 80].into()],
+            ..Default::default()
+        }),
         name: "web".into(),
         vips: Vec::new(),
         ports: Vec::new(),
-        definition: service::Definition::default(),
+        definition: service::ServiceDefinition::default(),
         defined_by: None,
         conflicts: Vec::new(),
         instances: vec![instance("web-1"), instance("web-2")],
@@ -746,7 +749,7 @@ fn lost_versions() -> Vec<LostVersion> {
         text: text.map(str::to_owned),
     };
     let of_site = |lost| LostVersion {
-        key: Key::new(Kind::SITE, "a.test"),
+        key: DefinitionId::new(DefinitionKind::SITE, "a.test"),
         lost,
         overwritten_by: Some(version(0x33, "h2", Some(r#"{"compress":true,"to":"web"}"#))),
     };
@@ -755,12 +758,12 @@ fn lost_versions() -> Vec<LostVersion> {
         of_site(version(0x11, "h1", Some(r#"{"sources":["203.0.113.0/24"],"to":"web"}"#))),
         of_site(version(0x22, "h3", None)),
         LostVersion {
-            key: Key::new(Kind::POLICY, ""),
+            key: DefinitionId::new(DefinitionKind::POLICY, ""),
             lost: version(0x44, "h1", Some("default members\ndeny tcp/22 from any to any\n")),
             overwritten_by: Some(version(0x55, "h2", Some("default members\n"))),
         },
         LostVersion {
-            key: Key::new(Kind::SERVICE_RULES, "web"),
+            key: DefinitionId::new(DefinitionKind::SERVICE_RULES, "web"),
             lost: version(0x66, "h4", Some(r#"{"timeout":"2s"}"#)),
             overwritten_by: None,
         },

@@ -12,8 +12,8 @@ use overlay_control::api::{
     DefinitionRequest, Request, Response, SiteDefinition,
 };
 use overlay_control::{ApiError, Code};
-use overlay_wire::definition::{Key, Kind, VersionId};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
+use overlay_wire::gossip::sites::SitesEntryKind;
 use serde_json::{Value, json};
 
 use crate::support::{Daemon, code, stderr, stdout};
@@ -24,7 +24,7 @@ const TAKEN: &str = "192.0.2.66";
 
 #[derive(Default)]
 struct Store {
-    texts: BTreeMap<Key, String>,
+    texts: BTreeMap<DefinitionId, String>,
     version: u8,
     /// The number of writes that another command will overtake.
     rivals: u8,
@@ -35,7 +35,7 @@ impl Store {
     fn answer(&mut self, request: &Request) -> Result<Response, ApiError> {
         match request {
             Request::Definition(DefinitionRequest::Read { .. }) => {
-                let info = |(key, text): (Key, String)| DefinitionInfo { base: self.base(&key), key, text };
+                let info = |(key, text): (DefinitionId, String)| DefinitionInfo { base: self.base(&key), key, text };
                 let definitions = self.texts.clone().into_iter().map(info).collect();
                 let on_trial = self.texts.keys().filter(|_| self.trial_ms.is_some()).cloned().collect();
                 Ok(Response::Definitions(DefinitionList {
@@ -57,7 +57,7 @@ impl Store {
         }
     }
 
-    fn base(&self, key: &Key) -> BaseVersion {
+    fn base(&self, key: &DefinitionId) -> BaseVersion {
         if self.texts.contains_key(key) {
             BaseVersion::Version(VersionId([self.version; 16]))
         } else {
@@ -242,7 +242,7 @@ fn bad_file_changes_nothing_and_gets_the_daemons_faults_too() {
 #[test]
 fn definition_of_a_later_release_is_named_and_never_pruned() {
     let cluster = Cluster::with("format = 1");
-    cluster.store.lock().unwrap().texts.insert(Key::new(Kind(200), "future"), "{}".to_owned());
+    cluster.store.lock().unwrap().texts.insert(DefinitionId::new(DefinitionKind(200), "future"), "{}".to_owned());
 
     assert!(cluster.expect(0, "export --quiet", "").contains("future is left out"));
     assert_eq!(cluster.expect(0, "apply - --prune", &cluster.export()), "unchanged\n");
@@ -286,7 +286,7 @@ fn older_daemon_is_named() {
 #[test]
 fn site_export_escapes_characters_that_steer_a_terminal() {
     let text = json!({ "rule": [{ "to": "a", "query": { "q": "a\u{200f}\u{202e}\u{85}b" } }] }).to_string();
-    let site = SiteDefinition { subject: Subject::Site, name: "a".to_owned(), text: Some(text) };
+    let site = SiteDefinition { subject: SitesEntryKind::Site, name: "a".to_owned(), text: Some(text) };
     let daemon = Daemon::current(move |_| Ok(vec![Response::SiteDefinitions(vec![site.clone()])]));
     assert!(stdout(&daemon.ctl(&["site", "export"])).contains(r#""a\u200F\u202E\u0085b""#));
 }

@@ -10,7 +10,7 @@ use overlay_control::api::{
     Request, Response,
 };
 use overlay_control::codes::Code;
-use overlay_wire::definition::{Key, Kind, VersionId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
 
 use crate::answers;
 use crate::support::{Answer, Daemon, code, no_capacity, stderr, stdout};
@@ -26,10 +26,12 @@ fn base(version: u8) -> BaseVersion {
 }
 
 /// A definition whose text shows its version: version 1 has the number 71.
-fn definition(key: &Key, version: u8) -> DefinitionInfo {
+fn definition(key: &DefinitionId, version: u8) -> DefinitionInfo {
     let text = match key.kind {
-        Kind::SERVICE => format!(r#"{{"panic_threshold":7{version}}}"#),
-        Kind::PUBLIC_ADDRESS => format!(r#"{{"addresses":["192.0.2.7{version}"],"hosts":[],"traffic":"cluster"}}"#),
+        DefinitionKind::SERVICE => format!(r#"{{"panic_threshold":7{version}}}"#),
+        DefinitionKind::PUBLIC_ADDRESS => {
+            format!(r#"{{"addresses":["192.0.2.7{version}"],"hosts":[],"traffic":"cluster"}}"#)
+        }
         _ => format!(r#"{{"timeout":"7{version}s"}}"#),
     };
     DefinitionInfo { key: key.clone(), text, base: base(version) }
@@ -142,7 +144,11 @@ fn unreached_host_is_named_after_the_line_of_success() {
 
 #[test]
 fn write_is_repeated_only_if_it_was_not_handled() {
-    let fault = DefinitionFault { key: Key::new(Kind::SITE, "a.test"), field: None, error: refusal(Code::Conflict) };
+    let fault = DefinitionFault {
+        key: DefinitionId::new(DefinitionKind::SITE, "a.test"),
+        field: None,
+        error: refusal(Code::Conflict),
+    };
     let faulty = Response::DefinitionChanges(ChangeReport { faults: vec![fault], ..ChangeReport::default() });
 
     for (answer, attempts, exit, expected_text) in [
@@ -184,7 +190,7 @@ fn trial_of_a_new_service_covers_only_its_rules() {
     for write in writes.try_iter() {
         trials.extend(write.changes.iter().map(|change| (change.key.kind, write.trial_ms)));
     }
-    assert_eq!(trials, [(Kind::SERVICE_RULES, Some(60_000)), (Kind::SERVICE, None)]);
+    assert_eq!(trials, [(DefinitionKind::SERVICE_RULES, Some(60_000)), (DefinitionKind::SERVICE, None)]);
 }
 
 #[test]

@@ -8,18 +8,18 @@ use overlay_control::api::{
     SiteRequest, TraceRequest,
 };
 use overlay_control::codes::Code;
-use overlay_wire::gossip::sites::Subject;
-use overlay_wire::service::{MESH_META, Span};
+use overlay_wire::gossip::sites::SitesEntryKind;
+use overlay_wire::service::{MESH_META, TimeSpan};
 use serde_json::{Value, json};
 
 use crate::answers;
 use crate::support::{Answer, Daemon, code, stderr, stdout};
 
 /// The definitions that the daemon has.
-const KNOWN: [(Subject, &str, &str); 3] = [
-    (Subject::Site, "a.test", r#"{"to":"web"}"#),
-    (Subject::Service, "web", r#"{"timeout":"2s"}"#),
-    (Subject::Service, "old", "{}"),
+const KNOWN: [(SitesEntryKind, &str, &str); 3] = [
+    (SitesEntryKind::Site, "a.test", r#"{"to":"web"}"#),
+    (SitesEntryKind::Service, "web", r#"{"timeout":"2s"}"#),
+    (SitesEntryKind::Service, "old", "{}"),
 ];
 /// The rules of `web`, as its proxy gets them.
 const RULES: &str = r#"{"to":"web","rule":[
@@ -95,7 +95,7 @@ fn sticky_service() -> Answer {
         && let ServiceResponse::Services(services) = &mut **answer
     {
         services[0].name = "sticky".to_owned();
-        services[0].definition.affinity.timeout = Span::from_secs(60);
+        services[0].definition.affinity.timeout = TimeSpan::from_secs(60);
     }
     Ok(responses)
 }

@@ -18,8 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use overlay_wire::gossip::names::is_label;
-use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
-use overlay_wire::service::{Definition, Registration, is_service_name};
+use overlay_wire::policy::{DefaultPolicy, FilterRule, PolicySet};
+use overlay_wire::service::{Registration, ServiceDefinition, is_service_name};
 use overlay_wire::{Cipher, Encapsulation, Mtu, Prefix};
 
 use super::choices::{ContainerAccess, LogLevel};
@@ -447,8 +447,8 @@ section! {
             applies: Live,
             manual: "What happens if no rule matches: `\"open\"`, `\"members\"` or `\"deny\"`.",
         }
-        rules: Vec<Rule> {
-            format: List(expect::RULE, identity::<Rule>),
+        rules: Vec<FilterRule> {
+            format: List(expect::RULE, identity::<FilterRule>),
             default: Vec::new(), // the default action decides
             applies: Live,
             manual: "The rules. The first match decides.",
@@ -639,7 +639,7 @@ section! {
     }
     and {
         /// Service definitions, by name.
-        definitions: BTreeMap<String, Definition>,
+        definitions: BTreeMap<String, ServiceDefinition>,
         /// Instances on this host.
         instances: Vec<Registration>,
     }

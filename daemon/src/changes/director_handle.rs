@@ -12,9 +12,9 @@ pub use overlay_director::sites::GossipInputs;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_routing::gossip::{MemberIntroduction, MemberView, PastMember};
 use overlay_wire::HostId;
-use overlay_wire::definition::Key;
-use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
-use overlay_wire::membership::{CaId, IssuerBody, Regrant, SignedCertificate};
+use overlay_wire::definition::DefinitionId;
+use overlay_wire::gossip::{LabelSet, QueryMessage, Record, TraceAnswer, TracedPacket};
+use overlay_wire::membership::{CaId, IssuerBody, RegrantRequest, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
@@ -65,7 +65,7 @@ pub enum DirectorRequest {
     PublishSites(SitePublication, oneshot::Sender<()>),
     /// Apply the Kubernetes tables, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
-    /// Apply the compiled network policies. The reply is as for `Labels`.
+    /// Apply the compiled network policies. The reply is as for `LabelSet`.
     Gates(oneshot::Sender<Option<u64>>),
     /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's pod policies.
     AskPods(Vec<IpAddr>),
@@ -74,7 +74,7 @@ pub enum DirectorRequest {
     /// Fetch labels that these addresses' owners send only on request. The reply lists the addresses asked for.
     AskLabels(Vec<IpAddr>, oneshot::Sender<Vec<IpAddr>>),
     /// Ask such owners for their addresses with these labels. The reply is the number of owners asked.
-    SearchLabels(Labels, oneshot::Sender<usize>),
+    SearchLabels(LabelSet, oneshot::Sender<usize>),
     /// Save the driver's state for a successor.
     Save(SaveReason, oneshot::Sender<Box<SavedDriver>>),
 }
@@ -99,7 +99,7 @@ pub enum StoreRequest {
     /// Get the versions that only this host has. Changes nothing.
     Unconfirmed(oneshot::Sender<Vec<Arc<DefinitionEntry>>>),
     /// Drop such versions.
-    Discard(Vec<Key>, oneshot::Sender<()>),
+    Discard(Vec<DefinitionId>, oneshot::Sender<()>),
 }
 
 /// A request about membership, from the issuer or the API.
@@ -145,7 +145,7 @@ pub enum MembershipChange {
     /// Ask another issuer to change a member's grants.
     RequestRegrant {
         /// The change.
-        request: Regrant,
+        request: RegrantRequest,
         /// The number of earlier attempts.
         attempt: usize,
         /// Receives whether there was an issuer to ask.

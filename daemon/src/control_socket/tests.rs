@@ -8,7 +8,7 @@ use std::sync::Arc;
 use overlay_control::api::{ApiError, CaptureRequest, DefinitionRequest, Event, Request, Response, Severity};
 use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_control::{Code, ControlClient, ControlError, Timestamp};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use tokio::sync::{broadcast, watch};
 
 use super::access::AccessLevel;
@@ -229,7 +229,7 @@ fn each_proxy_may_ask_only_for_its_own_tables() {
 #[test]
 fn large_requests_about_definitions_are_answered_one_after_the_other() {
     with_server(own(), |path, _| {
-        let key = Key::new(Kind::SITE, "x".repeat(MAX_REQUEST_BYTES));
+        let key = DefinitionId::new(DefinitionKind::SITE, "x".repeat(MAX_REQUEST_BYTES));
         let request = Request::Definition(DefinitionRequest::Read { only: Some(vec![key]) });
 
         let mut client = ControlClient::connect(path).expect("connects");

@@ -14,8 +14,8 @@ use overlay_plumbing::reservations::DEVICE_OWNER;
 use overlay_plumbing::{Plumber, PlumbingError, PlumbingHandle};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
 use tokio::sync::Mutex;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -95,8 +95,9 @@ impl DeviceReservations {
     /// Returns the addresses of this host's devices. If two have the same, the first name gets it, as in the director.
     fn desired(&self, current: &Definitions) -> BTreeMap<IpAddr, String> {
         let mut desired = BTreeMap::new();
-        for key in current.of_kind(Kind::DEVICE).map(|entry| entry.key()) {
-            let device = Device::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_info.id);
+        for key in current.of_kind(DefinitionKind::DEVICE).map(|entry| entry.key()) {
+            let device =
+                DeviceSpec::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_info.id);
             for address in device.into_iter().flat_map(|device| device.addresses) {
                 desired.entry(address).or_insert_with(|| key.name.clone());
             }
@@ -167,7 +168,7 @@ pub(crate) fn device_of(owner: &str) -> Option<&str> {
 
 /// Whether a device may need an address again: after a trial, or under a release that can read its definition.
 fn may_return(current: &Definitions, name: &str, address: IpAddr) -> bool {
-    let key = Key::new(Kind::DEVICE, name);
+    let key = DefinitionId::new(DefinitionKind::DEVICE, name);
     let mut texts = possible_texts(current, &key, unix_ms());
-    texts.any(|text| Device::parse(&key, text).ok().is_none_or(|device| device.addresses.contains(&address)))
+    texts.any(|text| DeviceSpec::parse(&key, text).ok().is_none_or(|device| device.addresses.contains(&address)))
 }

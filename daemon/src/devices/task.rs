@@ -8,7 +8,7 @@ use std::time::Duration;
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_director::devices::{DeviceState, KnownDevice};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use tokio::sync::{Notify, watch};
 
 use super::contacts::{DeviceContacts, SAVE_INTERVAL};
@@ -94,7 +94,7 @@ impl DeviceTask {
     fn has_devices(&self) -> bool {
         let current = self.reservations.definitions.current();
         !self.gossip_view.view.load().devices.by_name.is_empty()
-            || current.of_kind(Kind::DEVICE).any(|entry| {
+            || current.of_kind(DefinitionKind::DEVICE).any(|entry| {
                 overlay_definitions::trial::possible_texts(&current, entry.key(), unix_ms()).next().is_some()
             })
     }

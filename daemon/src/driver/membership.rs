@@ -366,7 +366,7 @@ mod tests {
     use overlay_routing::gossip::{GossipConfig, OwnHost, cluster_id};
     use overlay_routing::identity::IdentityKey;
     use overlay_routing::membership::TokenRequest;
-    use overlay_wire::membership::{Labels, Rights};
+    use overlay_wire::membership::{MemberLabels, MemberRights};
     use overlay_wire::policy::DefaultPolicy;
     use overlay_wire::{Encapsulation, Mtu};
 
@@ -412,8 +412,8 @@ mod tests {
         let invitation = TokenRequest {
             uses: 1,
             ttl_secs: 60,
-            labels: Labels::new(),
-            rights: Rights::NONE,
+            labels: MemberLabels::new(),
+            rights: MemberRights::NONE,
             name: None,
             subnets: Vec::new(),
             allow: Vec::new(),

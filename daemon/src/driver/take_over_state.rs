@@ -13,7 +13,7 @@ use overlay_forwarder::probe::DataPathState;
 use overlay_forwarder::shared::ReceivedDatagram;
 use overlay_routing::gossip::SentRecords;
 use overlay_services::edge::AnnouncerStatus;
-use overlay_wire::neighbour::Mac;
+use overlay_wire::neighbour::MacAddress;
 
 use super::{Driver, DriverParts};
 use crate::changes::saved_driver::{SaveReason, SavedDriver, SavedElection, SavedPeerKind, SavedPeerState};
@@ -187,7 +187,7 @@ fn save_election(outcome: ElectionOutcome, since: Instant, now: Instant) -> Save
             SavedElection::Announcing { interface, age: now.saturating_duration_since(since), rivals }
         }
         ElectionOutcome::OnLink(interface, AnnouncerStatus::Standby) => SavedElection::Standby { interface },
-        ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))) => {
+        ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(MacAddress(by))) => {
             SavedElection::Blocked { interface, by }
         }
         ElectionOutcome::Own => SavedElection::Own,
@@ -202,7 +202,7 @@ fn load_election(saved: SavedElection) -> ElectionOutcome {
         }
         SavedElection::Standby { interface } => ElectionOutcome::OnLink(interface, AnnouncerStatus::Standby),
         SavedElection::Blocked { interface, by } => {
-            ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by)))
+            ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(MacAddress(by)))
         }
         SavedElection::Own => ElectionOutcome::Own,
         SavedElection::Unfit(why) => ElectionOutcome::Unfit(why),

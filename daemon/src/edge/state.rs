@@ -7,7 +7,7 @@ use arc_swap::ArcSwap;
 use overlay_control::api::EdgeReport;
 use overlay_director::edge_imports;
 use overlay_services::edge::LegacyEdgeStore;
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 use parking_lot::Mutex;
 
 use crate::state::definitions::DefinitionState;
@@ -38,7 +38,7 @@ impl EdgeState {
     pub(crate) fn open(
         directory: &Arc<StateDir>,
         definitions: &DefinitionState,
-        host: &Author,
+        host: &VersionAuthor,
     ) -> Result<Self, StateFileError> {
         let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let saved = loaded.map_or(Ok(Vec::new()), |loaded| serde_json::from_slice(&loaded.payload));

@@ -15,7 +15,7 @@ use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
 use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
-use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, Role};
+use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind};
 
 use super::naming::FlowNamer;
 use crate::discovery::names::LookupEvent;
@@ -52,7 +52,7 @@ impl FlowDescriber<'_> {
     pub(super) fn describe_call(&self, tuple: &FlowTuple, called: IpAddr, age: FlowAge) -> DescribeOutcome {
         let answers = self.tables.policy.learned_about(tuple.src, called);
         let is_expired = answers.are_expired && age == FlowAge::New && self.tables.is_public(called);
-        let circumstance = self.resolver(tuple).or(is_expired.then_some(Circumstance::Expired));
+        let circumstance = self.resolver(tuple).or(is_expired.then_some(EndAttribute::Expired));
 
         let mut refused_by = None;
         if let Some(shadow) = self.shadow {
@@ -64,7 +64,7 @@ impl FlowDescriber<'_> {
                     LookupVerdict::Unconcerned | LookupVerdict::Open
                 )
             };
-            if decision.allows() || circumstance == Some(Circumstance::HostResolver) && !leaves_names() {
+            if decision.allows() || circumstance == Some(EndAttribute::HostResolver) && !leaves_names() {
                 return DescribeOutcome::Exempt;
             } else if decision.missing().is_some() {
                 return DescribeOutcome::Unknown;
@@ -103,7 +103,7 @@ impl FlowDescriber<'_> {
         let domains = vec![alias.as_ref().unwrap_or(name).clone()];
         let ends = [
             self.source(*client)?,
-            RecordedEnd { domains, ..RecordedEnd::at(Role::Name, Ipv4Addr::UNSPECIFIED.into()) },
+            RecordedEnd { domains, ..RecordedEnd::at(RecordedEndKind::Name, Ipv4Addr::UNSPECIFIED.into()) },
         ];
         // `udp/53` would open the name's addresses as DNS servers.
         let (protocol, port) = if *is_for_addresses { (ICMP, 0) } else { (UDP, NAMES_PORT) };
@@ -114,11 +114,11 @@ impl FlowDescriber<'_> {
     }
 
     /// Says whether a flow is a query of Docker's resolver, or may be one.
-    fn resolver(&self, tuple: &FlowTuple) -> Option<Circumstance> {
+    fn resolver(&self, tuple: &FlowTuple) -> Option<EndAttribute> {
         let is_query = tuple.dst_port == NAMES_PORT && [UDP, TCP].contains(&tuple.protocol);
         (is_query && self.docker_containers.contains(&tuple.src)).then(|| {
             let is_of_host = self.resolvers.iter().any(|server| server.ip() == tuple.dst);
-            if is_of_host { Circumstance::HostResolver } else { Circumstance::OwnResolver }
+            if is_of_host { EndAttribute::HostResolver } else { EndAttribute::OwnResolver }
         })
     }
 
@@ -131,7 +131,7 @@ impl FlowDescriber<'_> {
         let others = self.links(address).into_iter().filter(|other| *other != address);
         let mut siblings = Vec::from_iter(others.map(|other| (other, self.naming.zone.network_of(other).to_owned())));
         siblings.sort_by(|one, other| one.1.cmp(&other.1));
-        let circumstance = self.tables.policy.is_snat_address(address).then_some(Circumstance::StandIn);
+        let circumstance = self.tables.policy.is_snat_address(address).then_some(EndAttribute::StandIn);
         Some(RecordedEnd { siblings, circumstance, ..self.end(address)? })
     }
 
@@ -148,8 +148,8 @@ impl FlowDescriber<'_> {
             (from.labels, to.labels) = Default::default();
         }
         let [open, members, deny] = &mut defaults;
-        if *deny && matches!(from.role, Role::Machine | Role::Server) {
-            from.role = Role::Anyone;
+        if *deny && matches!(from.role, RecordedEndKind::Machine | RecordedEndKind::Server) {
+            from.role = RecordedEndKind::Anyone;
         }
         // Under these defaults, the daemon adds the rules that a proxy needs.
         if self.tables.proxies.contains(&tuple.src) && self.tables.decide_again(tuple).allows() {
@@ -170,7 +170,7 @@ impl FlowDescriber<'_> {
     pub(super) fn end(&self, address: IpAddr) -> Option<RecordedEnd> {
         let (tables, zone) = (self.tables, &self.naming.zone);
         if let Some(name) = tables.policy.device_name(address) {
-            return Some(RecordedEnd { name: name.to_string(), ..RecordedEnd::at(Role::Device, address) });
+            return Some(RecordedEnd { name: name.to_string(), ..RecordedEnd::at(RecordedEndKind::Device, address) });
         }
 
         let owner = tables.owner(address);
@@ -182,27 +182,27 @@ impl FlowDescriber<'_> {
             None => String::new(),
         };
         let services = self.instances.get(&address).cloned().unwrap_or_default();
-        let mut end = RecordedEnd { host, services, ..RecordedEnd::at(Role::Machine, address) };
+        let mut end = RecordedEnd { host, services, ..RecordedEnd::at(RecordedEndKind::Machine, address) };
 
         let prefix = tables.owners.lookup_entry(address).filter(|_| tables.in_pool(address));
         let is_of_host =
             prefix.is_some_and(|(prefix, _)| HOST_ADDRESSES.clone().any(|it| prefix.nth(it.into()) == Some(address)));
         if is_of_host {
             let labels = self.naming.identities.labels(address).unwrap_or_default();
-            (end.role, end.name, end.labels) = (Role::Host, end.host.clone(), labels.as_ref().clone());
+            (end.role, end.name, end.labels) = (RecordedEndKind::Host, end.host.clone(), labels.as_ref().clone());
             end.network = zone.network_of(address).to_owned();
         } else if self.is_own(address) {
-            (end.role, end.name) = (Role::Host, self.own_name.to_owned());
+            (end.role, end.name) = (RecordedEndKind::Host, self.own_name.to_owned());
         } else if tables.in_pool(address) {
             let labels = match owner? {
                 OwnerLocation::Local => self.own_labels.known.get(&address).cloned(),
                 OwnerLocation::Peer(_) => self.naming.identities.labels(address),
             };
-            (end.role, end.labels) = (Role::Container, labels?.as_ref().clone());
+            (end.role, end.labels) = (RecordedEndKind::Container, labels?.as_ref().clone());
             (end.name, end.network) =
                 (zone.container_at(address).unwrap_or_default().to_owned(), zone.network_of(address).to_owned());
         } else if tables.is_public(address) {
-            end.role = Role::Server;
+            end.role = RecordedEndKind::Server;
         }
         Some(end)
     }

@@ -22,8 +22,10 @@ use overlay_plumbing::ports::{KernelFlow, visit_flows};
 use overlay_routing::policy::stored;
 use overlay_wire::packet::protocol::TCP;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, MAX_SECONDS, Recorded, RecordedEnd, RecordedOutcome, Role};
-use overlay_wire::service::Probe;
+use overlay_wire::policy::recorded::{
+    ANY_PROTOCOL, MAX_SECONDS, RecordedEnd, RecordedEndKind, RecordedOutcome, RecordingData,
+};
+use overlay_wire::service::CheckProbe;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -168,7 +170,7 @@ impl FlowRecorder {
     }
 
     /// Does what an administrator asks. A part that is read has at most `max_bytes` of JSON. It blocks.
-    pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<Recorded>, String> {
+    pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<RecordingData>, String> {
         let (mut state, now) = (self.lock(), unix_now());
         let is_of_shadow = matches!(action, RecordingAction::ShadowStatus | RecordingAction::ShadowRead { .. });
         let kind = if is_of_shadow { RecordingKind::Findings } else { RecordingKind::AllFlows };
@@ -199,7 +201,7 @@ impl FlowRecorder {
         }
 
         self.changed.notify_one();
-        Ok(kept.coverage().map(|coverage| Recorded { coverage: coverage.clone(), ..Recorded::default() }))
+        Ok(kept.coverage().map(|coverage| RecordingData { coverage: coverage.clone(), ..RecordingData::default() }))
     }
 
     /// The state of both, for the status page. It blocks.
@@ -323,7 +325,7 @@ impl FlowRecorder {
 
         // A certificate may be due only in two months.
         let renewals = own_proxy.iter().filter(|_| describer.shadow.is_none()).filter_map(|own| {
-            let ends = [describer.end(*own)?, RecordedEnd::at(Role::Anyone, Ipv4Addr::UNSPECIFIED.into())];
+            let ends = [describer.end(*own)?, RecordedEnd::at(RecordedEndKind::Anyone, Ipv4Addr::UNSPECIFIED.into())];
             let description =
                 FlowDescription { ends, defaults: [true, true, false], is_counted: true, refused_by: None };
             Some((DescribeOutcome::Known(Box::new(description)), to_port(*own, *own, TCP, 443)))
@@ -398,11 +400,11 @@ impl FlowRecorder {
 }
 
 /// The address that a check calls, unless it has a name for it.
-fn target_of(probe: &Probe) -> Option<SocketAddr> {
+fn target_of(probe: &CheckProbe) -> Option<SocketAddr> {
     match probe {
-        Probe::Tcp(address) => Some(*address),
-        Probe::Http(url) => url.split('/').nth(2)?.parse().ok(),
-        Probe::Ttl(_) => None,
+        CheckProbe::Tcp(address) => Some(*address),
+        CheckProbe::Http(url) => url.split('/').nth(2)?.parse().ok(),
+        CheckProbe::Ttl(_) => None,
     }
 }
 

@@ -7,7 +7,7 @@ use std::io::{BufWriter, Write as _};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use overlay_dataplane::history::ActiveRecording;
-use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedFlow};
+use overlay_wire::policy::recorded::{RecordedFlow, RecordingCoverage, RecordingData};
 use serde::{Deserialize, Serialize};
 
 use crate::process::clock::unix_now;
@@ -37,7 +37,7 @@ pub(super) struct SavedRecording {
     file: &'static str,
     pub(super) recording: Option<ActiveRecording>,
     /// The coverage in the file, and when it was written.
-    saved: Option<(Coverage, Instant)>,
+    saved: Option<(RecordingCoverage, Instant)>,
     paused_until: Option<Instant>,
     pub(super) scan_fault: Option<String>,
     pub(super) file_fault: Option<String>,
@@ -53,7 +53,7 @@ impl SavedRecording {
         saved_recording
     }
 
-    pub(super) fn coverage(&self) -> Option<&Coverage> {
+    pub(super) fn coverage(&self) -> Option<&RecordingCoverage> {
         self.recording.as_ref().map(|it| &it.recorded().coverage)
     }
 
@@ -63,13 +63,14 @@ impl SavedRecording {
 
     /// Replaces the recording with an empty one.
     pub(super) fn begin(&mut self, until: u64, shadow: Option<u64>) {
-        let coverage = Coverage { since: unix_now(), until, is_detailed: true, shadow, ..Coverage::default() };
-        let recording = Some(ActiveRecording::resume(Recorded { coverage, ..Recorded::default() }));
+        let coverage =
+            RecordingCoverage { since: unix_now(), until, is_detailed: true, shadow, ..RecordingCoverage::default() };
+        let recording = Some(ActiveRecording::resume(RecordingData { coverage, ..RecordingData::default() }));
         *self = Self { file: self.file, recording, ..Self::default() };
     }
 
     /// Moves the end of the recording.
-    pub(super) fn set_end(&mut self, until: impl FnOnce(&Coverage) -> u64) {
+    pub(super) fn set_end(&mut self, until: impl FnOnce(&RecordingCoverage) -> u64) {
         if let Some(coverage) = self.recording.as_mut().map(ActiveRecording::coverage_mut) {
             coverage.until = until(coverage);
             self.paused_until = None;
@@ -83,14 +84,16 @@ impl SavedRecording {
     }
 
     /// The part after the ends and flows that a reader has, in at most `max_bytes` of JSON.
-    pub(super) fn part(&self, ends: usize, flows: usize, max_bytes: usize) -> Option<Recorded> {
+    pub(super) fn part(&self, ends: usize, flows: usize, max_bytes: usize) -> Option<RecordingData> {
         self.recording.as_ref().map(|it| part_of(it.recorded(), (ends, flows), max_bytes))
     }
 
     pub(super) fn save(&mut self, directory: &StateDir, is_last: bool) {
         let (Some(recording), start) = (&self.recording, Instant::now()) else { return };
         let recorded = recording.recorded();
-        let is_same = |saved: &Coverage| Coverage { missed: saved.missed, ..recorded.coverage.clone() } == *saved;
+        let is_same = |saved: &RecordingCoverage| {
+            RecordingCoverage { missed: saved.missed, ..recorded.coverage.clone() } == *saved
+        };
         let saved_at = self.saved.as_ref().filter(|(saved, _)| is_same(saved)).map(|(_, at)| *at);
         if saved_at.is_some_and(|at| !self.is_running() || !is_last && start < at + SAVE_COUNTS_EVERY) {
             // If this fails, a later start only reports a longer gap.
@@ -115,7 +118,7 @@ impl SavedRecording {
 
 fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box<dyn std::error::Error>> {
     let Some(bytes) = directory.read(file, MAX_FILE_BYTES)? else { return Ok(None) };
-    let RecordingFile { version, mut recorded } = serde_json::from_slice::<RecordingFile<Recorded>>(&bytes)?;
+    let RecordingFile { version, mut recorded } = serde_json::from_slice::<RecordingFile<RecordingData>>(&bytes)?;
     if version != VERSION {
         return Err(format!("it has format {version}, and this release reads format {VERSION}").into());
     }
@@ -130,8 +133,8 @@ fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box
 }
 
 /// The part after the ends and flows that a reader has. Flows follow only once it has all ends.
-fn part_of(recorded: &Recorded, (ends, flows): (usize, usize), max_bytes: usize) -> Recorded {
-    let mut part = Recorded { coverage: recorded.coverage.clone(), ..Recorded::default() };
+fn part_of(recorded: &RecordingData, (ends, flows): (usize, usize), max_bytes: usize) -> RecordingData {
+    let mut part = RecordingData { coverage: recorded.coverage.clone(), ..RecordingData::default() };
     let mut bytes = serde_json::to_vec(&part).map_or(0, |text| text.len());
     for end in recorded.ends.iter().skip(ends) {
         bytes += serde_json::to_vec(end).map_or(0, |text| text.len() + 1);
@@ -150,13 +153,13 @@ fn part_of(recorded: &Recorded, (ends, flows): (usize, usize), max_bytes: usize)
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::policy::recorded::{RecordedEnd, RecordedOutcome, Role};
+    use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedOutcome};
 
     use super::*;
 
     #[test]
     fn parts_fit_their_room_and_add_up_to_the_whole() {
-        let ends = (0..=255).map(|last| RecordedEnd::at(Role::Server, [192, 0, 2, last].into())).collect();
+        let ends = (0..=255).map(|last| RecordedEnd::at(RecordedEndKind::Server, [192, 0, 2, last].into())).collect();
         let (outcome, count) = (RecordedOutcome::Unanswered, u64::MAX);
         let longest = "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff/128".parse().unwrap();
         let flow = |port| {
@@ -170,12 +173,12 @@ mod tests {
                 ..RecordedFlow::new(132, port, outcome)
             }
         };
-        let whole = Recorded { ends, flows: (65_000..=65_535).map(flow).collect(), ..Recorded::default() };
+        let whole = RecordingData { ends, flows: (65_000..=65_535).map(flow).collect(), ..RecordingData::default() };
 
-        let mut read = Recorded::default();
+        let mut read = RecordingData::default();
         while read != whole {
             let part = part_of(&whole, (read.ends.len(), read.flows.len()), 2000);
-            assert!(serde_json::to_vec(&part).unwrap().len() <= 2000 && part != Recorded::default());
+            assert!(serde_json::to_vec(&part).unwrap().len() <= 2000 && part != RecordingData::default());
             assert!(part.flows.is_empty() || read.ends.len() + part.ends.len() == whole.ends.len());
             read.ends.extend(part.ends);
             read.flows.extend(part.flows);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use axum::http::{Method, StatusCode, Uri};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE};
-use overlay_wire::service::{CheckSpec, Probe, Registration};
+use overlay_wire::service::{CheckProbe, CheckSpec, Registration};
 
 use super::HttpState;
 use super::refusal::HttpError;
@@ -74,9 +74,9 @@ impl RequestClient {
             return Err(forbidden("this id is reserved for checks of the host: choose another"));
         }
         let target = match &check.probe {
-            Probe::Ttl(_) => return Ok(()),
-            Probe::Tcp(address) => Some(address.ip()),
-            Probe::Http(url) => url.parse::<Uri>().ok().and_then(|url| {
+            CheckProbe::Ttl(_) => return Ok(()),
+            CheckProbe::Tcp(address) => Some(address.ip()),
+            CheckProbe::Http(url) => url.parse::<Uri>().ok().and_then(|url| {
                 let host = url.host()?;
                 host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host).parse().ok()
             }),
@@ -177,9 +177,9 @@ mod tests {
     fn container_lets_the_host_reach_itself_alone() {
         let own: IpAddr = "10.42.1.7".parse().expect("an address");
         let (container_access, user) = (RequestClient(Some(own)), RequestClient(None));
-        let http = |url: &str| CheckSpec::new(Probe::Http(url.to_owned()));
+        let http = |url: &str| CheckSpec::new(CheckProbe::Http(url.to_owned()));
         assert!(container_access.check_target(&http("http://10.42.1.7:8080/healthz")).is_ok());
-        assert!(container_access.check_target(&CheckSpec::new(Probe::Tcp((own, 80).into()))).is_ok());
+        assert!(container_access.check_target(&CheckSpec::new(CheckProbe::Tcp((own, 80).into()))).is_ok());
         for url in
             ["http://127.0.0.1:8500/v1/overlay/status", "http://10.42.1.7@127.0.0.1/", "http://localhost/", "http://a/"]
         {

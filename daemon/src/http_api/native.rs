@@ -15,7 +15,7 @@ use overlay_control::api::{
     WAIT_BOUNDS_MS,
 };
 use overlay_services::catalogue::HostPresence;
-use overlay_wire::service::{Definition, Registration};
+use overlay_wire::service::{Registration, ServiceDefinition};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -178,7 +178,7 @@ async fn service(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -
 }
 
 async fn define(State(http): State<Arc<HttpState>>, Path(name): Path<String>, body: Bytes) -> NativeResult {
-    let definition: Definition = read(&body)?;
+    let definition: ServiceDefinition = read(&body)?;
     definition.check().map_err(HttpError::from)?;
     http.change(ServiceRequest::Define { name, definition: Box::new(definition) }).await
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::HostId;
-use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyTables, SelectableNode};
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
+use overlay_wire::kubernetes::policy::{KubernetesPolicy, ObjectLabels, Pod, PolicyTables, SelectableNode};
+use overlay_wire::kubernetes::{ClusterInfo, EndpointSlice, MeshRoutes, Service, TableChanges};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{StateDir, StateFileError};
@@ -46,7 +46,7 @@ pub(crate) struct RestoredTables {
 /// Tables in the format of [`TableChanges`]. A copy of them and its text would take more memory than the tables themselves.
 #[derive(Serialize)]
 struct BorrowedTables<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a ClusterInfo,
     services: BTreeMap<&'a str, &'a Service>,
     slices: BTreeMap<&'a str, &'a EndpointSlice>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -57,7 +57,7 @@ struct BorrowedTables<'a> {
 
 #[derive(Serialize)]
 struct BorrowedPolicy<'a> {
-    policies: BTreeMap<&'a str, &'a Policy>,
+    policies: BTreeMap<&'a str, &'a KubernetesPolicy>,
     namespaces: BTreeMap<&'a str, &'a ObjectLabels>,
     nodes: BTreeMap<&'a str, &'a SelectableNode>,
     pods: BTreeMap<&'a str, &'a Pod>,

@@ -7,7 +7,7 @@ use overlay_control::api::Problem;
 use overlay_director::PodStats;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
-use overlay_wire::policy::{Action, Protocol, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, RuleProtocol, Selector};
 
 /// How long a pod's labels may be missing before it is a problem. The agent needs a moment after a restart.
 const LABEL_GRACE: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ pub(crate) fn pod_problems(pod_stats: &PodStats, now: Instant) -> Vec<Problem> {
 }
 
 /// Reports the first rule that allows all ports between all pods. Rules are asked before network policies, which then never decide.
-pub(crate) fn blanket_rule(rules: &[Rule], pool: &[Prefix]) -> Option<Problem> {
+pub(crate) fn blanket_rule(rules: &[FilterRule], pool: &[Prefix]) -> Option<Problem> {
     let has_all_pods = |end: &Selector| match end {
         Selector::Any => true,
         Selector::Prefix(prefix) => pool.iter().any(|pool| prefix.covers(pool)),
@@ -47,9 +47,9 @@ pub(crate) fn blanket_rule(rules: &[Rule], pool: &[Prefix]) -> Option<Problem> {
         | Selector::Published => false,
     };
     let has_all_ports =
-        |rule: &Rule| rule.ports.is_empty() && (rule.protocol == Protocol::Any || rule.protocol.has_ports());
+        |rule: &FilterRule| rule.ports.is_empty() && (rule.protocol == RuleProtocol::Any || rule.protocol.has_ports());
     let (number, rule) = (1..).zip(rules).find(|(_, rule)| {
-        rule.action == Action::Allow && has_all_ports(rule) && has_all_pods(&rule.from) && has_all_pods(&rule.to)
+        rule.action == FilterAction::Allow && has_all_ports(rule) && has_all_pods(&rule.from) && has_all_pods(&rule.to)
     })?;
     Some(Problem {
         code: ProblemCode::KubernetesRule.into(),

@@ -8,7 +8,7 @@ use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceT
 use overlay_director::{NodePolicies, PodStats};
 use overlay_services::kubernetes::{KubernetesTables, TableReceiver};
 use overlay_wire::kubernetes::policy::PolicyTables;
-use overlay_wire::kubernetes::policy::{Policy, Tier};
+use overlay_wire::kubernetes::policy::{KubernetesPolicy, PolicyTier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinError;
@@ -118,13 +118,14 @@ impl KubernetesState {
     /// Counts the policies and pods.
     pub(crate) fn policy_status(&self) -> NetworkPolicyStatus {
         let policies = self.policies.borrow().clone();
-        let count =
-            |is_it: fn(&Policy) -> bool| policies.compiled.all().iter().filter(|(_, it)| is_it(it)).count() as u64;
+        let count = |is_it: fn(&KubernetesPolicy) -> bool| {
+            policies.compiled.all().iter().filter(|(_, it)| is_it(it)).count() as u64
+        };
         let pod_stats = self.pod_stats.lock();
         NetworkPolicyStatus {
             enforced: policies.tables.is_some(),
-            network_policies: count(|policy| policy.tier == Tier::Namespace),
-            cluster_network_policies: count(|policy| policy.tier != Tier::Namespace),
+            network_policies: count(|policy| policy.tier == PolicyTier::Namespace),
+            cluster_network_policies: count(|policy| policy.tier != PolicyTier::Namespace),
             audited: count(|policy| policy.audit),
             own_pods: pod_stats.own as u64,
             awaited_pods: pod_stats.awaited.len() as u64,
@@ -167,7 +168,7 @@ pub(super) fn silent() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::Position;
+    use overlay_wire::kubernetes::SyncPosition;
 
     use super::*;
 
@@ -177,7 +178,7 @@ mod tests {
         let send = |session, namespace: &str| {
             let tables = serde_json::json!({ "policy": { "namespaces": { namespace: {} } } });
             let tables = serde_json::from_value(tables).unwrap();
-            state.receiver.lock().handle_last_piece(Position { session, number: 0 }, tables).unwrap();
+            state.receiver.lock().handle_last_piece(SyncPosition { session, number: 0 }, tables).unwrap();
         };
         let active = || Vec::from_iter(state.policies.borrow().tables.as_ref().unwrap().namespaces.keys().cloned());
         send(1, "saved");

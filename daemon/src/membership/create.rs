@@ -9,7 +9,7 @@ use overlay_routing::membership::{
 };
 use overlay_wire::Prefix;
 use overlay_wire::codec::{MAX_NAME_BYTES, is_name};
-use overlay_wire::membership::{ClusterSettings, Labels, Rights};
+use overlay_wire::membership::{ClusterSettings, MemberLabels, MemberRights};
 use rand_core::OsRng;
 
 use super::backup::{decode_export, open_export};
@@ -60,7 +60,7 @@ pub(crate) fn create(
     let config =
         IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
     let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config).map_err(|error| invalid(error.to_string()))?;
-    let mut saved = admit_first_member(&mut issuer, identity, name, Vec::new(), Labels::new())
+    let mut saved = admit_first_member(&mut issuer, identity, name, Vec::new(), MemberLabels::new())
         .map_err(|error| invalid(error.to_string()))?;
     saved.trusted_underlay.clone_from(&request.trusted_underlay);
     Ok((saved, issuer))
@@ -72,7 +72,7 @@ pub(crate) fn create(
 /// When the backup cannot be opened, or its authority refuses this host.
 pub(crate) async fn restore(
     request: RestoreRequest,
-    labels: Labels,
+    labels: MemberLabels,
     identity: &IdentityKey,
     name: &str,
 ) -> Result<(SavedMembership, Issuer), ApiError> {
@@ -105,13 +105,13 @@ fn admit_first_member(
     identity: &IdentityKey,
     name: &str,
     subnets: Vec<Prefix>,
-    labels: Labels,
+    labels: MemberLabels,
 ) -> Result<SavedMembership, IssuerError> {
     let own = TokenRequest {
         uses: 1,
         ttl_secs: 1,
         labels,
-        rights: Rights(Rights::ISSUER.0 | Rights::POLICY.0),
+        rights: MemberRights(MemberRights::ISSUER.0 | MemberRights::POLICY.0),
         name: None,
         subnets,
         allow: Vec::new(),

@@ -34,7 +34,7 @@ use overlay_wire::gossip::Record;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::reach::MAX_TOKENS;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
-use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, TokenId};
+use overlay_wire::membership::{GrantAction, MemberRights, RegrantRequest, SignedCertificate, TokenId};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
@@ -267,7 +267,7 @@ impl IssuerTask {
         let is_held = |key: &IdentityPublic| {
             view.members.iter().any(|member| match &member.authority {
                 MemberAuthority::Certificate(held) => {
-                    held.certificate.rights.contains(Rights::ISSUER) && held.certificate.ca == ca_id(key)
+                    held.certificate.rights.contains(MemberRights::ISSUER) && held.certificate.ca == ca_id(key)
                 }
                 MemberAuthority::Static => false,
             })
@@ -411,8 +411,8 @@ impl IssuerTask {
         Ok(())
     }
 
-    async fn regrant(&mut self, requester: HostId, request: Regrant) -> Result<(), ApiError> {
-        let Regrant { member, serial, prefix, action } = request;
+    async fn regrant(&mut self, requester: HostId, request: RegrantRequest) -> Result<(), ApiError> {
+        let RegrantRequest { member, serial, prefix, action } = request;
         let held = self
             .member_state
             .certificate_of(member, &self.gossip_view)
@@ -444,8 +444,10 @@ impl IssuerTask {
             return Ok(Response::Done { changed: false, notes: Vec::new() });
         }
         self.check_clock_trusted()?;
-        let pending =
-            self.signer()?.renew_with(&held, Rights::NAME_GRANTED, unix_now()).map_err(|error| refused(&error))?;
+        let pending = self
+            .signer()?
+            .renew_with(&held, MemberRights::NAME_GRANTED, unix_now())
+            .map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
 
         let name = &held.certificate.name;
@@ -463,7 +465,7 @@ impl IssuerTask {
                 first_names(places)
             )
         });
-        let issuer = held.as_ref().filter(|held| held.certificate.rights.contains(Rights::ISSUER));
+        let issuer = held.as_ref().filter(|held| held.certificate.rights.contains(MemberRights::ISSUER));
         let its_tokens = issuer.map(|held| token_ends::ended_issuer(&held.certificate.name));
         let name = match held {
             Some(held) => format!("{} ({host})", held.certificate.name),
@@ -579,9 +581,9 @@ impl IssuerTask {
             ));
         }
         let uses = request.uses;
-        let mut rights = Rights::NONE;
+        let mut rights = MemberRights::NONE;
         if request.may_change_policy {
-            rights = Rights::POLICY;
+            rights = MemberRights::POLICY;
         }
         let token_request = TokenRequest {
             uses,

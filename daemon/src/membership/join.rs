@@ -11,7 +11,7 @@ use overlay_config::{Config, HttpProxy, PublicKey};
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
-use overlay_wire::membership::{Admission, JoinRefusal};
+use overlay_wire::membership::{JoinAdmission, JoinRefusal};
 use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
 
@@ -181,7 +181,7 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
     }
 }
 
-fn saved_membership(admission: &Admission) -> SavedMembership {
+fn saved_membership(admission: &JoinAdmission) -> SavedMembership {
     let authorities = std::iter::once(admission.ca).chain(admission.other_ca).map(PublicKey).collect();
     let mut saved = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
     saved.peers.push(SavedMemberEndpoints {

@@ -8,7 +8,7 @@ use overlay_director::revocation::RevocationReason;
 use overlay_routing::membership::{CaKey, RecoveryPlan};
 use overlay_routing::membership::{TokenInUse, TokenView};
 use overlay_wire::gossip::Record;
-use overlay_wire::membership::{Regrant, Rights, SignedCertificate, TokenId};
+use overlay_wire::membership::{MemberRights, RegrantRequest, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -70,7 +70,7 @@ pub(crate) enum IssuerRequest {
     /// Become the issuer of a recovered authority.
     Recover(Box<RecoveryOrder>),
     /// Change a member's grants at the request of a host.
-    Regrant(HostId, Regrant),
+    Regrant(HostId, RegrantRequest),
     /// Give a member the rights that go by its name.
     GrantName(HostId),
     /// A request of the issuer's pod.
@@ -104,7 +104,7 @@ pub(crate) enum IssuerWork {
     /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
     Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
     /// A member with the `policy` permission asks to change a member's grants.
-    Regrant(HostId, Regrant),
+    Regrant(HostId, RegrantRequest),
     /// A step in promoting or demoting a member.
     Rights(RightsWork),
     /// A request from the control socket.
@@ -121,7 +121,7 @@ pub(crate) enum RightsWork {
     /// Split off an issuer for a member. Until it has got the `issuer` permission, the reply stays the same.
     Split(HostId, IssuerReply<Vec<AuthorityChunk>>),
     /// Add rights to a member's certificate.
-    Add(HostId, Rights, IssuerReply<()>),
+    Add(HostId, MemberRights, IssuerReply<()>),
     /// Take the rights `policy` and `issuer` from a member, and the free blocks that it has given up.
     Withdraw(HostId, Vec<Prefix>, IssuerReply<()>),
     /// Accept a chunk from another issuer. The last one makes this host an issuer.

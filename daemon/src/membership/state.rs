@@ -9,7 +9,7 @@ use overlay_config::Config;
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::AuthorityView;
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::membership::{Regrant, SignedCertificate};
+use overlay_wire::membership::{RegrantRequest, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
@@ -45,7 +45,7 @@ pub(crate) struct MembershipState {
     /// The queue of the issuer's task.
     pub(crate) work: mpsc::Sender<IssuerWork>,
     /// Requests of older members to change a grant. The issuer passes them on, because they have to be stored too.
-    pub(crate) older_regrants: broadcast::Sender<(HostId, Regrant)>,
+    pub(crate) older_regrants: broadcast::Sender<(HostId, RegrantRequest)>,
     /// Held while this host promotes or demotes a member.
     pub(crate) rights_change: Mutex<()>,
     pub(crate) store: MembershipStore,

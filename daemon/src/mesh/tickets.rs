@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::api::TicketInfo;
 use overlay_dataplane::{FlowTuple, PacketTables};
 use overlay_director::coordinator::HostState;
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, RequestCheck};
+use overlay_wire::policy::{FilterAction, RequestCheck};
 
 use super::naming::MeshNamer;
 
 /// Describes the ticket of a client that has called an address.
-pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, host: &HostState) -> TicketInfo {
+pub(crate) fn describe_ticket(side: MeshSide, client: IpAddr, called: SocketAddr, host: &HostState) -> TicketInfo {
     let tables = &host.snapshot.tables;
     let namer = MeshNamer {
         host: &host.config.node.name,
@@ -31,7 +31,7 @@ pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, ho
         checks: Vec::new(),
         filter: tables.revision,
     };
-    if side == Side::Server {
+    if side == MeshSide::Server {
         info.called_name = namer.instance(called);
         info.checks = request_checks(tables, client, called);
     }
@@ -47,5 +47,5 @@ fn request_checks(tables: &PacketTables, client: IpAddr, called: SocketAddr) -> 
 
     // The proxy may still have requests that came before the policy changed.
     let by = "the policy, which no longer admits the connection".to_owned();
-    vec![RequestCheck { by, action: Action::Deny, requests: None, is_audited: false }]
+    vec![RequestCheck { by, action: FilterAction::Deny, requests: None, is_audited: false }]
 }

@@ -12,7 +12,7 @@ use overlay_definitions::proposal::{ProposalReview, base_of, refusal};
 use overlay_definitions::trial::{self, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
-use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId, VersionId};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
 use crate::process::clock::unix_ms;
@@ -75,7 +75,7 @@ impl DefinitionRequests {
         self.writer.end_trials(&self.areas(), verdict, id).await?.report.into_done()
     }
 
-    fn read(&self, only: Option<Vec<Key>>) -> DefinitionList {
+    fn read(&self, only: Option<Vec<DefinitionId>>) -> DefinitionList {
         let current = self.writer.current();
         let now_ms = unix_ms();
         let mut texts = BTreeMap::new();
@@ -84,7 +84,7 @@ impl DefinitionRequests {
         let mut rights = BTreeMap::new();
 
         if let Some(keys) = only {
-            let keys: BTreeSet<Key> = keys.into_iter().collect();
+            let keys: BTreeSet<DefinitionId> = keys.into_iter().collect();
             for entry in keys.iter().filter_map(|key| current.current(key)) {
                 texts.extend(self.plain_text(entry).map(|text| (entry.key().clone(), text)));
             }
@@ -102,8 +102,9 @@ impl DefinitionRequests {
 
         let definitions = texts.into_iter().map(|(key, text)| {
             // A member's subnets and labels come from its certificate, whatever the store has.
-            let entry =
-                current.current(&key).filter(|entry| key.kind != Kind::HOST || self.plain_text(entry).is_some());
+            let entry = current
+                .current(&key)
+                .filter(|entry| key.kind != DefinitionKind::HOST || self.plain_text(entry).is_some());
             let base = entry.map_or(BaseVersion::Absent, |entry| base_of(entry, now_ms));
             DefinitionInfo { key, text, base }
         });

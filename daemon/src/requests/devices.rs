@@ -16,8 +16,8 @@ use overlay_control::{ApiError, Code};
 use overlay_definitions::trial::possible_texts;
 use overlay_director::devices::{DeviceState, KnownDevice, check_name};
 use overlay_director::{HostKind, StoredText as _};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
 
 pub(crate) use self::area::DeviceArea;
 use crate::devices::{DeviceContacts, DeviceReservations, DeviceTask};
@@ -62,7 +62,7 @@ impl DeviceRequests {
         self.check_host()?;
         check_name(&name)?;
 
-        let key = Key::new(Kind::DEVICE, &name);
+        let key = DefinitionId::new(DefinitionKind::DEVICE, &name);
         let transaction = self.writer.begin().await?;
         if transaction.current.text(&key, unix_ms()).is_some() {
             let why = "a new key would lock the present device out";
@@ -73,7 +73,7 @@ impl DeviceRequests {
         // If this request fails or is abandoned, the device task gets the lock next and releases the addresses.
         let changing = self.reservations.changing.lock().await;
         self.device_task.wake.notify_one();
-        let device = Device {
+        let device = DeviceSpec {
             host: self.host_info.id,
             public_key: public_key.0,
             addresses: self.reservations.allocate(&name).await?,
@@ -93,9 +93,9 @@ impl DeviceRequests {
         networks: Option<BTreeSet<String>>,
         expiry: Option<DeviceExpiry>,
     ) -> Result<Response, ApiError> {
-        let key = Key::new(Kind::DEVICE, name);
+        let key = DefinitionId::new(DefinitionKind::DEVICE, name);
         let transaction = self.writer.begin().await?;
-        let mut device = Device::in_force(&transaction.current, &key, unix_ms()).ok_or_else(|| unknown(name))?;
+        let mut device = DeviceSpec::in_force(&transaction.current, &key, unix_ms()).ok_or_else(|| unknown(name))?;
 
         if let Some(networks) = networks {
             device.networks = networks;
@@ -109,12 +109,12 @@ impl DeviceRequests {
     }
 
     async fn remove(&self, name: &str, public_key: Option<PublicKey>) -> Result<Response, ApiError> {
-        let key = Key::new(Kind::DEVICE, name);
+        let key = DefinitionId::new(DefinitionKind::DEVICE, name);
         let transaction = self.writer.begin().await?;
 
         // A device whose removal is on trial would come back, so it can be removed for good.
         let exists = possible_texts(&transaction.current, &key, unix_ms()).next().is_some();
-        let its_key = Device::in_force(&transaction.current, &key, unix_ms()).map(|it| PublicKey(it.public_key));
+        let its_key = DeviceSpec::in_force(&transaction.current, &key, unix_ms()).map(|it| PublicKey(it.public_key));
         if !exists || public_key.is_some() && public_key != its_key {
             return Err(unknown(name));
         }
@@ -127,8 +127,8 @@ impl DeviceRequests {
     async fn commit(
         &self,
         transaction: WriteTransaction,
-        key: &Key,
-        device: Option<&Device>,
+        key: &DefinitionId,
+        device: Option<&DeviceSpec>,
     ) -> Result<Done, ApiError> {
         let text = device.map(|device| self.device_area.text_of(device));
         let changes = vec![DefinitionChange { key: key.clone(), base: BaseVersion::Any, text }];
@@ -139,7 +139,7 @@ impl DeviceRequests {
     }
 
     /// Waits until a stored change is active here, and returns all notes about it.
-    async fn finish(&self, key: Key, answer: Done, verb: &str) -> Result<Vec<String>, ApiError> {
+    async fn finish(&self, key: DefinitionId, answer: Done, verb: &str) -> Result<Vec<String>, ApiError> {
         let mut notes = answer.notes;
         if answer.changed {
             self.events.info("device-changed", Some(&key.name), format!("it was {verb}"));

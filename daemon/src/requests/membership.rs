@@ -16,7 +16,7 @@ use overlay_director::revocation::RevocationReason;
 use overlay_routing::gossip::{CertificateStatus, MemberAuthority};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
-use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
+use overlay_wire::membership::{CaId, GrantAction, MemberRights, SignedCertificate, TokenId};
 use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange};
@@ -178,7 +178,7 @@ impl MembershipRequests {
 
     /// Whether another member holds the authority's key.
     pub(super) fn other_issuer(&self) -> bool {
-        self.gossip_view.view.load().members.iter().any(|member| member.authority.has(Rights::ISSUER))
+        self.gossip_view.view.load().members.iter().any(|member| member.authority.has(MemberRights::ISSUER))
     }
 
     async fn renew(&self) -> Result<Response, ApiError> {

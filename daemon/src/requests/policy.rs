@@ -19,7 +19,7 @@ use overlay_dataplane::{
 use overlay_definitions::older;
 use overlay_director::rules::{OverlayState, PolicyNames};
 use overlay_forwarder::underlay::route::route_to;
-use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, Selector};
 
 use self::names_after::NamesAfter;
 use crate::changes::director_handle::DirectorHandle;
@@ -31,7 +31,7 @@ use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::DaemonSettings;
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 
 /// The outcome of a call to this host that its kernel redirects.
 #[derive(Debug)]
@@ -94,7 +94,11 @@ impl PolicyRequests {
     }
 
     /// The same, as it will be after some changes of definitions.
-    pub(super) fn warnings_after(&self, policy: &PolicySet, changes: &BTreeMap<Key, Option<String>>) -> Vec<String> {
+    pub(super) fn warnings_after(
+        &self,
+        policy: &PolicySet,
+        changes: &BTreeMap<DefinitionId, Option<String>>,
+    ) -> Vec<String> {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();
         let services = &self.service_state.catalogue.load().catalogue;
@@ -110,9 +114,11 @@ impl PolicyRequests {
         let doubts = policy.doubts();
         let without_dns = (compiled.has_domain_rules() && !config.dns.enabled)
             .then(|| "rules with a domain match nothing here, because `dns.enabled` is false".to_owned());
-        let on_node = (config.node.is_kubernetes_node && policy.rules.iter().any(Rule::closes_published)).then(|| {
-            "`published closed` has no effect on Kubernetes nodes; a NetworkPolicy closes their hostPorts".to_owned()
-        });
+        let on_node =
+            (config.node.is_kubernetes_node && policy.rules.iter().any(FilterRule::closes_published)).then(|| {
+                "`published closed` has no effect on Kubernetes nodes; a NetworkPolicy closes their hostPorts"
+                    .to_owned()
+            });
         let warnings = compiled.warnings().iter().map(ToString::to_string);
         warnings
             .chain(doubts.iter().map(ToString::to_string))
@@ -158,7 +164,7 @@ impl PolicyRequests {
             }
             Some(OwnPortOutcome::Refused(refusal)) => {
                 let reason = refusal.drop_reason();
-                let outcome = if refusal.action == Action::Reject {
+                let outcome = if refusal.action == FilterAction::Reject {
                     StepOutcome::Reject(reason)
                 } else {
                     StepOutcome::Drop(reason)

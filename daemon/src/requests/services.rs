@@ -17,7 +17,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{CatalogueService, HostPresence, ServiceAuthor, ServiceMember};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
 use overlay_wire::service::Registration;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -223,7 +223,7 @@ impl ServiceRequests {
         };
         let to_author =
             |author: &ServiceAuthor| DefinitionAuthor { host: author.node.to_string(), at_ms: author.at_ms };
-        let public = match self.edge_requests.state.legacy_store.lock().get(Purpose::Public, &service.name) {
+        let public = match self.edge_requests.state.legacy_store.lock().get(EdgePurpose::Public, &service.name) {
             Some(EdgeDefinition::Public(public)) => Some(public.clone()),
             _ => None,
         };

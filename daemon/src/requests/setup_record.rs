@@ -6,7 +6,7 @@ use overlay_control::api::SETUP_RECORD;
 use overlay_control::{ApiError, Code};
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
 use crate::requests::writing::{AreaFuture, DefinitionArea};
@@ -15,7 +15,7 @@ use crate::requests::writing::{AreaFuture, DefinitionArea};
 pub(crate) struct SetupRecordArea;
 
 impl DefinitionArea for SetupRecordArea {
-    fn kinds(&self) -> &'static [Kind] {
+    fn kinds(&self) -> &'static [DefinitionKind] {
         &[SETUP_RECORD]
     }
 
@@ -34,7 +34,7 @@ impl DefinitionArea for SetupRecordArea {
     }
 
     // No administrator has written it, so it is not part of the cluster's file.
-    fn export(&self, _current: &Definitions, _now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, _current: &Definitions, _now_ms: u64) -> BTreeMap<DefinitionId, String> {
         BTreeMap::new()
     }
 

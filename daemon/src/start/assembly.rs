@@ -28,7 +28,7 @@ use overlay_plumbing::{PlumbingHandle, PlumbingStartMode};
 use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 use overlay_wire::{Encapsulation, HostId, Mtu};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
@@ -181,7 +181,7 @@ pub(super) async fn assemble_member(
 
     // Clusters can share a name, and an older release leaves this file behind at `leave`. The next identity tells them apart.
     let cluster = cluster_id(&format!("{} {}", config.overlay.cluster, identity.host_id()));
-    let author = Author { host: identity.public().host_id(), name: config.node.name.clone() };
+    let author = VersionAuthor { host: identity.public().host_id(), name: config.node.name.clone() };
     let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = restore_policy(saved_policy, &definitions.current(), Instant::now());
@@ -364,7 +364,7 @@ fn open_edge(
     identity: &IdentityKey,
     definitions: &DefinitionState,
 ) -> Result<EdgeState, ApiError> {
-    let host = Author { host: identity.public().host_id(), name: config.node.name.clone() };
+    let host = VersionAuthor { host: identity.public().host_id(), name: config.node.name.clone() };
     EdgeState::open(process.store.directory(), definitions, &host).map_err(|error| error.to_api())
 }
 

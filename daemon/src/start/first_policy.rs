@@ -77,7 +77,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use overlay_plumbing::lease::OwnLabels;
-    use overlay_wire::policy::Action;
+    use overlay_wire::policy::FilterAction;
 
     use super::*;
     use crate::discovery::services::UnnamedChecks;
@@ -107,7 +107,7 @@ mod tests {
             };
             let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
             let rules = table.rules(overlay_dataplane::HostDirection::ToHost);
-            assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");
+            assert_eq!(rules.iter().any(|rule| rule.action == FilterAction::Allow), is_open, "{policy}");
         }
     }
 }

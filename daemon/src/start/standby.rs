@@ -20,7 +20,7 @@ use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{Token, ca_id};
 use overlay_wire::Prefix;
-use overlay_wire::membership::Labels;
+use overlay_wire::membership::MemberLabels;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{NoCapture, PeerCredentials, RequestHandler};
@@ -289,7 +289,7 @@ impl StandbyHandler {
         self.become_member(saved, &identity).await
     }
 
-    async fn restore(&self, request: RestoreRequest, labels: Labels) -> Result<Response, ApiError> {
+    async fn restore(&self, request: RestoreRequest, labels: MemberLabels) -> Result<Response, ApiError> {
         let mut text = self.text.lock().await;
         let config = self.read_for_new_cluster(&mut text)?;
         let name = host_name(request.name.as_deref())?;
@@ -477,7 +477,9 @@ impl RequestHandler for StandbyHandler {
             Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
-            Request::Membership(MembershipRequest::Restore(request)) => self.restore(request, Labels::new()).await,
+            Request::Membership(MembershipRequest::Restore(request)) => {
+                self.restore(request, MemberLabels::new()).await
+            }
             Request::Membership(MembershipRequest::RestoreLabelled { request, labels }) => {
                 self.restore(request, labels).await
             }

@@ -13,8 +13,8 @@ use overlay_definitions::older;
 use overlay_director::definitions::ProposalReview;
 use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, GrantRemedy};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind, VersionId};
-use overlay_wire::membership::Regrant;
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
+use overlay_wire::membership::RegrantRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -80,7 +80,7 @@ impl GrantReconciler {
         let mut latest = requests.writer.definitions.latest.subscribe();
 
         loop {
-            if requests.writer.current().of_kind(Kind::GRANT).next().is_none() {
+            if requests.writer.current().of_kind(DefinitionKind::GRANT).next().is_none() {
                 self.problem_table.set(ProblemSource::Grants, None);
                 // The sender lives as long as the writer.
                 let _ = latest.changed().await;
@@ -114,7 +114,7 @@ impl GrantReconciler {
     fn earlier_runs(&self) -> EarlierRuns {
         let current = self.member_requests.writer.current();
         let own = self.member_requests.host_info.id;
-        let written = current.of_kind(Kind::GRANT).filter(|entry| entry.version().author.host == own);
+        let written = current.of_kind(DefinitionKind::GRANT).filter(|entry| entry.version().author.host == own);
         EarlierRuns { ended_at: unix_now(), written: written.map(|entry| entry.id()).collect() }
     }
 
@@ -143,7 +143,7 @@ impl GrantReconciler {
         }
 
         if let Some(difference) = due.iter().find(|difference| remedy(difference) == GrantRemedy::Record) {
-            let Regrant { member, prefix, .. } = difference.request;
+            let RegrantRequest { member, prefix, .. } = difference.request;
             let edits = table.record(member, prefix, &requests.held_by(member)?.grants);
             requests.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await?;
 
@@ -180,7 +180,7 @@ impl GrantReconciler {
         }
     }
 
-    fn report(&self, backlog: &GrantBacklog, unreadable: &[Key]) {
+    fn report(&self, backlog: &GrantBacklog, unreadable: &[DefinitionId]) {
         let mut problems: Vec<Problem> =
             unreadable.iter().map(|key| pending(key, "this release cannot read it")).collect();
 
@@ -207,7 +207,7 @@ impl GrantReconciler {
         }
     }
 
-    async fn regrant_for(&self, requester: HostId, request: Regrant) -> Result<(), ApiError> {
+    async fn regrant_for(&self, requester: HostId, request: RegrantRequest) -> Result<(), ApiError> {
         let requests = &self.member_requests;
         let transaction = requests.writer.begin().await?;
         let earlier = requests.held_by(request.member)?;
@@ -220,7 +220,7 @@ impl GrantReconciler {
     }
 }
 
-fn pending(key: &Key, why: &str) -> Problem {
+fn pending(key: &DefinitionId, why: &str) -> Problem {
     let next = match GrantName::parse(key) {
         Some(GrantName { prefix, member }) => {
             let arguments = format!("{prefix} {member}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_control::api::{KubeProxyMode, KubernetesStatus, Problem, call};
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::kubernetes::policy::PolicyChanges;
-use overlay_wire::kubernetes::{Position, TableChanges};
+use overlay_wire::kubernetes::{SyncPosition, TableChanges};
 use rand_core::{OsRng, RngCore as _};
 use tokio::time::{Instant, timeout_at};
 
@@ -35,7 +35,7 @@ struct TableSender<'a> {
     daemon: DaemonClient,
     state: &'a AgentState,
     /// The last message that the daemon accepted; `None` if it needs the whole tables.
-    position: Option<Position>,
+    position: Option<SyncPosition>,
     /// The last report to the daemon about problems and kube-proxy, and its time.
     reported: Option<(Vec<Problem>, Option<KubeProxyMode>, Instant)>,
     next_check: Instant,
@@ -154,7 +154,7 @@ impl TableSender<'_> {
 
     async fn send_difference(
         &mut self,
-        mut position: Position,
+        mut position: SyncPosition,
         chunks: impl Iterator<Item = TableChanges>,
     ) -> Result<(), ApiError> {
         for changes in chunks {
@@ -176,7 +176,7 @@ impl TableSender<'_> {
         let chunks = chunks::split(tables).into_iter().map(enforcing).chain(policy_chunks(policies));
         let mut chunks = (0..).zip(chunks).peekable();
         while let Some((number, changes)) = chunks.next() {
-            let (position, is_last) = (Position { session, number }, chunks.peek().is_none());
+            let (position, is_last) = (SyncPosition { session, number }, chunks.peek().is_none());
             self.daemon.call(call::kubernetes::Piece { position, changes, is_last }).await?;
             self.position = Some(position);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyChanges, SelectableNode};
+use overlay_wire::kubernetes::policy::{KubernetesPolicy, ObjectLabels, Pod, PolicyChanges, SelectableNode};
 
 use crate::tables::chunks::{CHUNK_BYTES, json_bytes};
 
@@ -15,14 +15,14 @@ type ChangedEntries<T> = Vec<(String, Option<Arc<T>>)>;
 pub(crate) struct PolicyBatch {
     pub(super) namespaces: ChangedEntries<ObjectLabels>,
     pub(super) nodes: ChangedEntries<SelectableNode>,
-    pub(super) policies: ChangedEntries<Policy>,
+    pub(super) policies: ChangedEntries<KubernetesPolicy>,
     pub(super) pods: ChangedEntries<Pod>,
 }
 
 enum PolicyTableChange {
     Namespace(Option<Arc<ObjectLabels>>),
     Node(Option<Arc<SelectableNode>>),
-    Policy(Option<Arc<Policy>>),
+    Policy(Option<Arc<KubernetesPolicy>>),
     Pod(Option<Arc<Pod>>),
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, Ports, RequestLimit,
+    KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyPeer, PolicyPorts, PolicyRule, RequestLimit,
 };
 
 use super::list::WatchedList;
@@ -45,7 +45,12 @@ pub(super) struct PolicyBudget {
 
 impl PolicyBudget {
     /// Counts the change of one policy.
-    pub(super) fn count(&mut self, key: &str, before: Option<&Arc<Policy>>, after: Option<&Arc<Policy>>) {
+    pub(super) fn count(
+        &mut self,
+        key: &str,
+        before: Option<&Arc<KubernetesPolicy>>,
+        after: Option<&Arc<KubernetesPolicy>>,
+    ) {
         let [removed, added] = [before, after].map(|policy| policy.map_or(0, |policy| policy_entries(policy)));
         let namespace = namespace_of(key);
         let demand = self.demands.remove(namespace).unwrap_or(0) + added - removed;
@@ -59,7 +64,7 @@ impl PolicyBudget {
     }
 
     /// Decides which policies are cut, and marks those whose treatment changed. Returns whether there are any.
-    pub(super) fn enforce(&mut self, list: &mut WatchedList<Policy>) -> bool {
+    pub(super) fn enforce(&mut self, list: &mut WatchedList<KubernetesPolicy>) -> bool {
         let allowance = self.fair_allowance();
         let before = std::mem::replace(&mut self.allowance, allowance);
         if before != allowance {
@@ -80,7 +85,7 @@ impl PolicyBudget {
     }
 
     /// The policy as it goes into the tables.
-    pub(super) fn limit(&self, key: &str, policy: Arc<Policy>) -> Option<Arc<Policy>> {
+    pub(super) fn limit(&self, key: &str, policy: Arc<KubernetesPolicy>) -> Option<Arc<KubernetesPolicy>> {
         let Some(cut) = self.cuts.get(namespace_of(key)).and_then(|cuts| cuts.get(key)) else { return Some(policy) };
         (*cut != PolicyCut::Omitted).then(|| {
             let mut policy = Arc::unwrap_or_clone(policy);
@@ -119,7 +124,7 @@ impl PolicyBudget {
 }
 
 /// Cuts a namespace's policies, largest saving first, until the rest fit. A closed policy takes entries too.
-fn choose_cuts(list: &WatchedList<Policy>, namespace: &str, allowance: usize) -> BTreeMap<String, PolicyCut> {
+fn choose_cuts(list: &WatchedList<KubernetesPolicy>, namespace: &str, allowance: usize) -> BTreeMap<String, PolicyCut> {
     // `0` follows `/` in ASCII.
     let entries = list.entries.range(format!("{namespace}/")..format!("{namespace}0"));
     let policies = entries.filter_map(|(key, entry)| Some((key, entry.value.as_deref()?)));
@@ -137,7 +142,7 @@ fn choose_cuts(list: &WatchedList<Policy>, namespace: &str, allowance: usize) ->
         let Some((saved, key, cut)) = savings.pop() else {
             // Even closed they are too many. One policy of each sort isolates the namespace for all of them.
             let mut sorts = BTreeSet::new();
-            let merge = |(key, policy): (&String, &Policy)| {
+            let merge = |(key, policy): (&String, &KubernetesPolicy)| {
                 let is_first = sorts.insert((policy.egress.is_some(), policy.ingress.is_some(), policy.audit));
                 (key.clone(), if is_first { PolicyCut::Widened } else { PolicyCut::Omitted })
             };
@@ -154,31 +159,31 @@ fn namespace_of(key: &str) -> &str {
 }
 
 /// An upper bound on the entries that overlayd counts for the policy.
-pub(super) fn policy_entries(policy: &Policy) -> usize {
+pub(super) fn policy_entries(policy: &KubernetesPolicy) -> usize {
     let rules = policy.egress.iter().chain(&policy.ingress).flatten();
     let requests = policy.http.as_ref().map_or(0, RequestLimit::entries);
     1 + set_entries(&policy.subject) + requests + rules.map(rule_entries).sum::<usize>()
 }
 
 fn rule_entries(rule: &PolicyRule) -> usize {
-    let of_party = |party: &Party| match party {
-        Party::Anyone | Party::Domain(_) => 1,
-        Party::Pods(set) => 1 + set_entries(set),
-        Party::Block { except, .. } => 1 + except.len(),
-        Party::Nodes(selector) => 1 + selector_entries(selector),
+    let of_party = |party: &PolicyPeer| match party {
+        PolicyPeer::Anyone | PolicyPeer::Domain(_) => 1,
+        PolicyPeer::Pods(set) => 1 + set_entries(set),
+        PolicyPeer::Block { except, .. } => 1 + except.len(),
+        PolicyPeer::Nodes(selector) => 1 + selector_entries(selector),
     };
     // overlayd's index has a place for each page of 256 ports that a range touches.
-    let of_ports = |ports: &Ports| match ports {
-        Ports::Numbered { first, last, .. } => 1 + usize::from((last / 256).saturating_sub(first / 256) + 1) / 16,
-        Ports::All | Ports::Named { .. } => 1,
+    let of_ports = |ports: &PolicyPorts| match ports {
+        PolicyPorts::Numbered { first, last, .. } => 1 + usize::from((last / 256).saturating_sub(first / 256) + 1) / 16,
+        PolicyPorts::All | PolicyPorts::Named { .. } => 1,
     };
     1 + rule.parties.iter().map(of_party).sum::<usize>() + rule.ports.iter().map(of_ports).sum::<usize>()
 }
 
 fn set_entries(set: &PodSet) -> usize {
     let namespaces = match &set.namespaces {
-        Namespaces::Named(_) => 0,
-        Namespaces::Selected(selector) => selector_entries(selector),
+        NamespaceSelector::Named(_) => 0,
+        NamespaceSelector::Selected(selector) => selector_entries(selector),
     };
     namespaces + selector_entries(&set.pods)
 }

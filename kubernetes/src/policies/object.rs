@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use overlay_formats::objects::{ClusterPolicyObject, NetworkPolicyObject, NodeObject, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, NamedPort, Namespaces, ObjectLabels, Pod, Policy, PolicyProtocol, PolicyRule, RuleAction,
-    SelectableNode, Tier,
+    KubernetesPolicy, LabelSelector, NamedPort, NamespaceSelector, ObjectLabels, Pod, PolicyProtocol, PolicyRule,
+    PolicyTier, RuleAction, SelectableNode,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -95,7 +95,7 @@ fn if_it_fits<T: Serialize>(value: T, diagnostics: &mut Vec<ObjectDiagnostic>) -
     fits.then_some(value)
 }
 
-impl ReduceForPolicies for Policy {
+impl ReduceForPolicies for KubernetesPolicy {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         // The items of a list need not have a `kind`, and only a NetworkPolicy has a namespace.
         let ReducedPolicy { mut policy, flaws: found, .. } = match metadata(object, "namespace") {
@@ -115,17 +115,17 @@ impl ReduceForPolicies for Policy {
 }
 
 /// Makes a policy small. It then allows nothing, and forbids at least what it forbade.
-pub(super) fn close(policy: &mut Policy) {
+pub(super) fn close(policy: &mut KubernetesPolicy) {
     policy.http = None;
     for rules in [&mut policy.egress, &mut policy.ingress].into_iter().flatten() {
-        let denies = policy.tier != Tier::Namespace && rules.iter().any(|rule| rule.action != RuleAction::Accept);
+        let denies = policy.tier != PolicyTier::Namespace && rules.iter().any(|rule| rule.action != RuleAction::Accept);
         *rules = Vec::from_iter(denies.then(|| PolicyRule::denying_all(String::new())));
     }
     if json_bytes(policy) > MAX_ENTRY_BYTES {
         policy.subject.pods = LabelSelector::default();
     }
     if json_bytes(policy) > MAX_ENTRY_BYTES {
-        policy.subject.namespaces = Namespaces::Selected(LabelSelector::default());
+        policy.subject.namespaces = NamespaceSelector::Selected(LabelSelector::default());
     }
 }
 

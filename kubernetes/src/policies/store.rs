@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, SelectableNode};
+use overlay_wire::kubernetes::policy::{KubernetesPolicy, ObjectLabels, Pod, PolicyPeer, SelectableNode};
 
 use super::batch::PolicyBatch;
 use super::budget::PolicyBudget;
@@ -28,10 +28,10 @@ pub(crate) enum PodDependency {
 #[derive(Debug, Default)]
 pub(crate) struct PolicyStore {
     namespaces: WatchedList<ObjectLabels>,
-    network_policies: WatchedList<Policy>,
+    network_policies: WatchedList<KubernetesPolicy>,
     /// The NetworkPolicies that exceed their budget. It is enforced once for each batch of changes.
     budget: PolicyBudget,
-    cluster_policies: WatchedList<Policy>,
+    cluster_policies: WatchedList<KubernetesPolicy>,
     /// The keys of the policies that select nodes.
     node_selectors: BTreeSet<String>,
     nodes: WatchedList<SelectableNode>,
@@ -52,17 +52,17 @@ impl PolicyStore {
         self.revision += 1;
     }
 
-    pub(crate) fn update_network_policies(&mut self, update: WatchUpdate<Policy>) {
+    pub(crate) fn update_network_policies(&mut self, update: WatchUpdate<KubernetesPolicy>) {
         for (key, before) in self.network_policies.apply(update) {
             self.budget.count(&key, before.as_ref(), self.network_policies.value(&key));
         }
         self.revision += 1;
     }
 
-    pub(crate) fn update_cluster_policies(&mut self, update: WatchUpdate<Policy>) {
+    pub(crate) fn update_cluster_policies(&mut self, update: WatchUpdate<KubernetesPolicy>) {
         for (key, _) in self.cluster_policies.apply(update) {
             let rules = self.cluster_policies.value(&key).into_iter().flat_map(|policy| policy.egress.iter().flatten());
-            if rules.flat_map(|rule| &rule.parties).any(|party| matches!(party, Party::Nodes(_))) {
+            if rules.flat_map(|rule| &rule.parties).any(|party| matches!(party, PolicyPeer::Nodes(_))) {
                 self.node_selectors.insert(key);
             } else {
                 self.node_selectors.remove(&key);

@@ -51,7 +51,7 @@ fn is_of_node(file: &[u8]) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::membership::{CaId, Certificate, Rights, Serial};
+    use overlay_wire::membership::{CaId, Certificate, MemberRights, SerialNumber};
 
     use super::*;
 
@@ -60,12 +60,12 @@ mod tests {
             ca: CaId([1; 16]),
             identity: [2; 32],
             name: "n1".to_owned(),
-            serial: Serial(1),
-            admitted: Serial(1),
+            serial: SerialNumber(1),
+            admitted: SerialNumber(1),
             grants: Vec::new(),
             max_prefixes: 1,
             labels: [(label.to_owned(), "a".to_owned())].into(),
-            rights: Rights::NONE,
+            rights: MemberRights::NONE,
             not_before: 0,
             not_after: 1,
         };

@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::{Port, Service, ServiceProtocol};
+use overlay_wire::kubernetes::{KubernetesPort, Service, ServiceProtocol};
 
 use super::reduce::{ObjectRecord, ReducedService};
 
@@ -22,7 +22,7 @@ pub(crate) struct ExternalServicePort {
 }
 
 impl ExternalServicePort {
-    pub(super) fn node_port(port: &Port) -> Self {
+    pub(super) fn node_port(port: &KubernetesPort) -> Self {
         Self { address: None, protocol: port.protocol, port: port.port }
     }
 

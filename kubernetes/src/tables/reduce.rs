@@ -13,7 +13,9 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Endpoint, EndpointSlice, Hint, Hints, Port, Service, ServiceProtocol, TrafficPolicy};
+use overlay_wire::kubernetes::{
+    Endpoint, EndpointSlice, KubernetesPort, Service, ServiceProtocol, TopologyHint, TopologyHints, TrafficPolicy,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -93,7 +95,7 @@ impl ReducedSlice {
         for index in self.zones.iter().filter(|(name, _)| Some(name.as_str()) == zone).flat_map(|(_, indexes)| indexes)
         {
             if let Some(endpoint) = slice.endpoints.get_mut(*index) {
-                endpoint.hints.zone = Some(Hint::Here);
+                endpoint.hints.zone = Some(TopologyHint::Here);
             }
         }
         slice
@@ -386,9 +388,11 @@ fn port(
     protocol_name: Option<String>,
     number: i32,
     diagnostics: &mut Vec<ObjectDiagnostic>,
-) -> Option<Port> {
+) -> Option<KubernetesPort> {
     let diagnostic = match (protocol(protocol_name.as_deref()), u16::try_from(number)) {
-        (Some(protocol), Ok(port @ 1..)) => return Some(Port { name: name.unwrap_or_default(), protocol, port }),
+        (Some(protocol), Ok(port @ 1..)) => {
+            return Some(KubernetesPort { name: name.unwrap_or_default(), protocol, port });
+        }
         (Some(_), _) => ObjectDiagnostic::PortNumber(number),
         (None, _) => ObjectDiagnostic::Protocol {
             protocol: printable(&protocol_name.unwrap_or_default(), QUOTED_BYTES),
@@ -399,13 +403,13 @@ fn port(
     None
 }
 
-fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {
+fn hints(given: &discovery::EndpointHints, node_name: &str) -> TopologyHints {
     let nodes = given.for_nodes.as_ref().filter(|nodes| !nodes.is_empty());
     let zones = given.for_zones.as_ref().filter(|zones| !zones.is_empty());
     let is_named = nodes.map(|nodes| nodes.iter().any(|node| node.name == node_name));
-    Hints {
-        node: is_named.map(|is_named| if is_named { Hint::Here } else { Hint::Elsewhere }),
-        zone: zones.map(|_| Hint::Elsewhere),
+    TopologyHints {
+        node: is_named.map(|is_named| if is_named { TopologyHint::Here } else { TopologyHint::Elsewhere }),
+        zone: zones.map(|_| TopologyHint::Elsewhere),
     }
 }
 

@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 use overlay_wire::edge::AddressRange;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, MeshRoutes, PodEgress, Service, TableChanges};
+use overlay_wire::kubernetes::{
+    ClusterInfo, EndpointSlice, EndpointState, MeshRoutes, PodEgress, Service, TableChanges,
+};
 
 use super::diagnostic::ObjectDiagnostic;
 use super::external_ports::{ExternalPortClaims, ExternalServicePort};
@@ -445,8 +447,8 @@ impl ServiceStore {
         self.changed_services.extend(touched.map(|(key, _)| key.clone()));
     }
 
-    fn cluster(&self) -> Cluster {
-        Cluster {
+    fn cluster(&self) -> ClusterInfo {
+        ClusterInfo {
             service_ranges: self.ranges.clone(),
             node_port_ranges: self.node_port_ranges().to_vec(),
             unmoved: self.unmoved.clone(),

@@ -18,8 +18,8 @@ use overlay_dataplane::{DropReason, Verdict};
 use overlay_routing::fib::Fib;
 use overlay_wire::gre::GreHeader;
 use overlay_wire::icmp::{self, IcmpError};
-use overlay_wire::ipip::{self, OUTER_TTL, Outer};
-use overlay_wire::offload::coalesce::{Joining, Trust};
+use overlay_wire::ipip::{self, OUTER_TTL, OuterHeader};
+use overlay_wire::offload::coalesce::{ChecksumTrust, CoalesceMode};
 use overlay_wire::offload::{Coalescer, GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::{Headers, protocol};
 use overlay_wire::{Mtu, Prefix, checksum, fragment, mss, ttl};
@@ -163,7 +163,9 @@ fn offloads(stages: &mut Stages) {
     let arena: Vec<u8> = (0..SEGMENTS as u32)
         .flat_map(|n| segment("10.42.1.5", 40_000, "10.42.2.5", 80, ACK, 1 + n * PAYLOAD as u32, 1, PAYLOAD))
         .collect();
-    for (name, trust) in [("coalesce segments", Trust::Authenticated), ("verify and coalesce", Trust::Unverified)] {
+    for (name, trust) in
+        [("coalesce segments", ChecksumTrust::Authenticated), ("verify and coalesce", ChecksumTrust::Unverified)]
+    {
         let (mut arena, mut coalescer) = (arena.clone(), Coalescer::new());
         // The super-packet's header takes the place of the first segment's.
         let first = arena[..len].to_vec();
@@ -172,7 +174,7 @@ fn offloads(stages: &mut Stages) {
             coalescer.clear();
             for start in (0..arena.len()).step_by(len) {
                 let headers = parse(&arena[start..start + len]);
-                coalescer.push(&arena, start, &headers, 1, Joining::Tcp, trust);
+                coalescer.push(&arena, start, &headers, 1, CoalesceMode::Tcp, trust);
             }
             let [joined] = coalescer.entries() else { panic!("the segments were not joined") };
             black_box(joined.finish(&mut arena));
@@ -192,12 +194,12 @@ fn encapsulations(stages: &mut Stages) {
     });
     let (src, dst) = ("192.0.2.1".parse().expect("an address"), "192.0.2.2".parse().expect("an address"));
     let payload_len = inner.len() as u16;
-    let outer = Outer { src, dst, protocol: protocol::IPV4, tos: 0, ttl: OUTER_TTL, payload_len };
+    let outer = OuterHeader { src, dst, protocol: protocol::IPV4, tos: 0, ttl: OUTER_TTL, payload_len };
     let mut packet = vec![0; outer.buffer_len()];
     packet.extend_from_slice(&inner);
     stages.run("build an IPIP header", 1, || assert!(black_box(&outer).emit(black_box(&mut packet)).is_some()));
     stages.run("strip an IPIP header", 1, || {
-        let (outer, payload) = Outer::parse_ipv4(black_box(&packet)).expect("an outer header");
+        let (outer, payload) = OuterHeader::parse_ipv4(black_box(&packet)).expect("an outer header");
         assert!(ipip::check_inner(outer.protocol, payload).is_ok());
     });
 }

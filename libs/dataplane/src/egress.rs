@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::PeerIndex;
-use overlay_wire::edge::Exit;
+use overlay_wire::edge::EgressSpec;
 
 #[doc(hidden)]
 pub use crate::former_names::egress::*;
@@ -30,7 +30,7 @@ pub struct EgressRoute {
     /// The name of the rule.
     pub rule: Arc<str>,
     /// The rule's destinations.
-    pub exit: Arc<Exit>,
+    pub exit: Arc<EgressSpec>,
     /// The egress address of the container's family.
     pub address: IpAddr,
     /// Its announcer.
@@ -39,7 +39,7 @@ pub struct EgressRoute {
 
 /// A rule's egress address in a container's family, if any. An invalid rule covers both families and has no gateway.
 #[must_use]
-pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
+pub fn address_for(exit: &EgressSpec, container: IpAddr) -> Option<IpAddr> {
     let found = exit.addresses.iter().copied().find(|it| it.is_ipv4() == container.is_ipv4());
     found.or_else(|| exit.check().is_err().then_some(container))
 }
@@ -52,7 +52,7 @@ pub struct EgressTable {
     /// The addresses of this host that no rule chooses; `None` if there are no rules.
     pub unchosen: Option<BTreeSet<IpAddr>>,
     /// The rules' destinations.
-    pub exits: Vec<Arc<Exit>>,
+    pub exits: Vec<Arc<EgressSpec>>,
     /// The destinations that are always reached directly: the addresses of the cluster's hosts.
     pub direct: BTreeSet<IpAddr>,
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use crate::early;
 use crate::end::EndClass;
@@ -57,9 +57,9 @@ pub fn explain(tables: &PacketTables, tuple: &FlowTuple, is_own: impl Fn(IpAddr)
     let decision = tables.policy.decide_with(tuple, from, to, labels);
     let detail = trace::describe_policy(tables, tuple, decision.by);
     let outcome = match decision.action {
-        Action::Allow => StepOutcome::Pass,
-        Action::Deny => StepOutcome::Drop(decision.drop_reason()),
-        Action::Reject => StepOutcome::Reject(decision.drop_reason()),
+        FilterAction::Allow => StepOutcome::Pass,
+        FilterAction::Deny => StepOutcome::Drop(decision.drop_reason()),
+        FilterAction::Reject => StepOutcome::Reject(decision.drop_reason()),
     };
     step(PacketStage::Policy, outcome, detail, Some(decision.by));
     steps

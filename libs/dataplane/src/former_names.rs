@@ -69,10 +69,10 @@ pub(crate) mod root {
 
 pub(crate) mod service {
     pub use crate::service::{
-        BackwardOutcome as Back, ConnectionResets as Resets, FlowEnding as Outcome, FlowResets as Ending,
-        FlowTranslation as Translation, ForwardOutcome as Way, FrontendClients as Clients, MeshFrontend as Entrance,
-        MeshTicket as Ticket, NatContext as Scene, NatTranslator as Translator, OutlierSettings as Outlier,
-        PersistentMemory as LastingMemory, UnlistedAction as Unlisted,
+        BackwardOutcome as Back, BalancingAlgorithm as Algorithm, ConnectionResets as Resets, FlowEnding as Outcome,
+        FlowResets as Ending, FlowTranslation as Translation, ForwardOutcome as Way, FrontendClients as Clients,
+        MeshFrontend as Entrance, MeshTicket as Ticket, NatContext as Scene, NatTranslator as Translator,
+        OutlierSettings as Outlier, PersistentMemory as LastingMemory, UnlistedAction as Unlisted,
     };
 }
 

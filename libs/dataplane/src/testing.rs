@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_routing::fib::Fib;
-use overlay_wire::gossip::Labels;
-use overlay_wire::packet::{Headers, Sctp, TcpFlags};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::packet::{Headers, SctpHeader, TcpFlags};
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{HostId, Mtu, PeerIndex, Prefix, checksum};
 
@@ -60,7 +60,7 @@ pub(crate) fn identities(list: &[(&str, &str)]) -> AddressLabels {
     let mut hosts: BTreeMap<Option<HostId>, HostLabels> = BTreeMap::new();
     for (address, labels) in list {
         let address = ip(address);
-        let labels: Labels = labels
+        let labels: LabelSet = labels
             .split(',')
             .filter_map(|label| label.split_once('='))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
@@ -280,7 +280,7 @@ pub(crate) fn udp_bytes(sport: u16, dport: u16, payload_len: usize) -> Vec<u8> {
 /// An SCTP packet of 32 bytes with one chunk, between two addresses with ports.
 pub(crate) fn sctp(src: &str, dst: &str, chunk: u8, tag: u32) -> Vec<u8> {
     let [src, dst] = [src, dst].map(|end| end.parse::<std::net::SocketAddr>().expect("a valid address in a test"));
-    let sctp = Sctp { src_port: src.port(), dst_port: dst.port(), tag, chunk, chunk_flags: 0 };
+    let sctp = SctpHeader { src_port: src.port(), dst_port: dst.port(), tag, chunk, chunk_flags: 0 };
     packet(&src.ip().to_string(), &dst.ip().to_string(), 132, &sctp.to_bytes(&[7; 16]))
 }
 

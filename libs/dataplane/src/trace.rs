@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_wire::packet::{Headers, protocol};
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 use overlay_wire::{Mtu, checksum};
 
 use crate::end::EndClass;
@@ -193,7 +193,7 @@ pub(crate) fn describe_domains(tables: &PacketTables, tuple: &FlowTuple) -> Stri
 #[must_use]
 pub fn describe_policy(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> String {
     let is_allowing =
-        |index: u32| tables.policy.rules().get(index as usize).is_some_and(|it| it.action == Action::Allow);
+        |index: u32| tables.policy.rules().get(index as usize).is_some_and(|it| it.action == FilterAction::Allow);
     let may_be_refusal = !matches!(by, DecidedBy::Rule(index) if is_allowing(index));
     let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| describe_expiry(tables, tuple));
     describe_decider(tables, tuple, by) + &expiry.flatten().unwrap_or_default()

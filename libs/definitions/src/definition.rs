@@ -11,8 +11,8 @@ use overlay_routes::mesh;
 use overlay_routes::names::site_name;
 use overlay_routes::site::{self, KeyTable};
 use overlay_routes::values::{quoted, read};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{Egress, Public};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EgressDefinition, PublicAddresses};
 use overlay_wire::gossip::networks::is_network_name;
 use overlay_wire::service::{self, SpecError, is_service_name};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ use crate::http::HttpDefinition;
 pub use crate::former_names::definition::*;
 
 /// Definitions by their keys.
-pub type DefinitionSet = BTreeMap<Key, Definition>;
+pub type DefinitionSet = BTreeMap<DefinitionId, Definition>;
 
 /// A definition. The kinds of sites and the mesh keep their keys as they were written, because an absent key is inherited from elsewhere.
 /// [`HttpDefinition`] has their values.
@@ -38,11 +38,11 @@ pub enum Definition {
     /// A network's options.
     Network(NetworkDefinition),
     /// A service's ports and settings.
-    Service(service::Definition),
+    Service(service::ServiceDefinition),
     /// The public addresses of a service.
-    PublicAddress(Public),
+    PublicAddress(PublicAddresses),
     /// An egress rule.
-    Egress(Egress),
+    Egress(EgressDefinition),
     /// A route grant, which has nothing but its name.
     Grant,
     /// A laptop or phone.
@@ -84,33 +84,33 @@ impl Definition {
     ///
     /// # Errors
     /// When the text is not a definition of its kind, as one from a later release may be.
-    pub fn parse(key: &Key, text: &str) -> Result<Self, ValidationError> {
-        if key.kind == Kind::POLICY {
+    pub fn parse(key: &DefinitionId, text: &str) -> Result<Self, ValidationError> {
+        if key.kind == DefinitionKind::POLICY {
             return Ok(Self::Policy(text.to_owned()));
         }
 
         let table = site::table(text)?;
         Ok(match key.kind {
-            Kind::HOST => Self::Host(read(table.into())?),
-            Kind::NETWORK => Self::Network(tables::read_network(table)?),
-            Kind::SERVICE => Self::Service(read(table.into())?),
-            Kind::PUBLIC_ADDRESS => Self::PublicAddress(read(table.into())?),
-            Kind::EGRESS => Self::Egress(read(table.into())?),
-            Kind::GRANT => Self::Grant,
-            Kind::DEVICE => Self::Device(tables::read_device(table)?),
+            DefinitionKind::HOST => Self::Host(read(table.into())?),
+            DefinitionKind::NETWORK => Self::Network(tables::read_network(table)?),
+            DefinitionKind::SERVICE => Self::Service(read(table.into())?),
+            DefinitionKind::PUBLIC_ADDRESS => Self::PublicAddress(read(table.into())?),
+            DefinitionKind::EGRESS => Self::Egress(read(table.into())?),
+            DefinitionKind::GRANT => Self::Grant,
+            DefinitionKind::DEVICE => Self::Device(tables::read_device(table)?),
             kind => Self::with_keys(kind, table)?,
         })
     }
 
     /// Creates a definition of sites or the mesh.
-    fn with_keys(kind: Kind, table: KeyTable) -> Result<Self, ValidationError> {
+    fn with_keys(kind: DefinitionKind, table: KeyTable) -> Result<Self, ValidationError> {
         Ok(match kind {
-            Kind::PROXY => Self::Proxy(table),
-            Kind::SITE => Self::Site(table),
-            Kind::DELEGATION => Self::Delegation(table),
-            Kind::SERVICE_RULES => Self::ServiceRules(table),
-            Kind::MESH => Self::Mesh(table),
-            Kind::SETTINGS => Self::Settings(table),
+            DefinitionKind::PROXY => Self::Proxy(table),
+            DefinitionKind::SITE => Self::Site(table),
+            DefinitionKind::DELEGATION => Self::Delegation(table),
+            DefinitionKind::SERVICE_RULES => Self::ServiceRules(table),
+            DefinitionKind::MESH => Self::Mesh(table),
+            DefinitionKind::SETTINGS => Self::Settings(table),
             _ => return Err(ValidationError::new("", "this release does not know its kind")),
         })
     }
@@ -149,7 +149,7 @@ impl Definition {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn check(&self, key: &Key) -> Result<(), ValidationError> {
+    pub fn check(&self, key: &DefinitionId) -> Result<(), ValidationError> {
         match self.keys() {
             Some(_) => HttpDefinition::parse(key, &self.to_text()).map(drop),
             None => tables::check(key, self),
@@ -158,7 +158,7 @@ impl Definition {
 
     /// Whether two definitions give the same table in a file, where numbers are rounded.
     #[must_use]
-    pub fn is_same(&self, other: &Self, key: &Key) -> bool {
+    pub fn is_same(&self, other: &Self, key: &DefinitionId) -> bool {
         self == other || self.to_table(key) == other.to_table(key)
     }
 }
@@ -167,16 +167,16 @@ impl Definition {
 ///
 /// # Errors
 /// When no definition of that kind can have the name.
-pub fn key_named(kind: Kind, name: &str) -> Result<Key, ValidationError> {
+pub fn key_named(kind: DefinitionKind, name: &str) -> Result<DefinitionId, ValidationError> {
     let why = match kind {
-        Kind::SITE | Kind::DELEGATION => return Ok(Key::new(kind, site_name(name)?)),
-        Kind::MESH => return Ok(Key::new(kind, mesh::NAME)),
-        Kind::POLICY | Kind::GRANT => return Ok(Key::new(kind, name)),
-        Kind::NETWORK if is_network_name(name) => return Ok(Key::new(kind, name)),
-        Kind::NETWORK => {
+        DefinitionKind::SITE | DefinitionKind::DELEGATION => return Ok(DefinitionId::new(kind, site_name(name)?)),
+        DefinitionKind::MESH => return Ok(DefinitionId::new(kind, mesh::NAME)),
+        DefinitionKind::POLICY | DefinitionKind::GRANT => return Ok(DefinitionId::new(kind, name)),
+        DefinitionKind::NETWORK if is_network_name(name) => return Ok(DefinitionId::new(kind, name)),
+        DefinitionKind::NETWORK => {
             format!("{} cannot name a network: use letters, digits and `._-`, and not `default`", quoted(name))
         }
-        _ if is_service_name(name) => return Ok(Key::new(kind, name)),
+        _ if is_service_name(name) => return Ok(DefinitionId::new(kind, name)),
         _ if kind.is_http() => {
             format!("{} is not the name of a {}: use lower-case letters, digits and -", quoted(name), kind.noun())
         }
@@ -187,7 +187,7 @@ pub fn key_named(kind: Kind, name: &str) -> Result<Key, ValidationError> {
 
 /// Whether a definition is a grant that a wider one to the same member makes needless. The cluster does not keep such a grant.
 #[must_use]
-pub fn is_covered_grant(key: &Key, all: &DefinitionSet) -> bool {
+pub fn is_covered_grant(key: &DefinitionId, all: &DefinitionSet) -> bool {
     let Some((prefix, member)) = tables::split_grant(key) else { return false };
     let mut others = all.keys().filter(|other| *other != key).filter_map(tables::split_grant);
     others.any(|(wider, grantee)| grantee == member && wider.covers(&prefix))
@@ -196,13 +196,13 @@ pub fn is_covered_grant(key: &Key, all: &DefinitionSet) -> bool {
 /// Returns a key among a service's rules for requests that belongs to its definition instead.
 #[must_use]
 pub fn misplaced_key(rules: &KeyTable) -> Option<&'static str> {
-    let own = service::Definition::KEYS.iter().filter(|key| **key != "ports" && !site::is_key(key));
+    let own = service::ServiceDefinition::KEYS.iter().filter(|key| **key != "ports" && !site::is_key(key));
     own.copied().find(|key| rules.contains_key(*key))
 }
 
 /// Returns the refusal of a definition of sites or the mesh.
 #[must_use]
-pub fn refusal(key: &Key, fault: &ValidationError) -> ApiError {
+pub fn refusal(key: &DefinitionId, fault: &ValidationError) -> ApiError {
     let what = format!("the {} {} was refused, and nothing was changed", key.kind.noun(), key.name);
     ApiError::new(Code::Invalid, what, fault.to_string(), "correct it; docs/reference/sites.md describes every key")
 }

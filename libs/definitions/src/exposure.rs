@@ -6,7 +6,7 @@ use overlay_routes::matching::describe;
 use overlay_routes::site::SiteSettings;
 use overlay_routes::values::Range;
 use overlay_routes::{Rule, Site};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 
 /// Those who reach a proxy at its own address.
 const OVERLAY_CLIENTS: &str = "net:default and permitted devices";
@@ -57,8 +57,10 @@ fn rule_name(site: &str, rule: &Rule) -> String {
 
 fn add_addresses(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule, scope: NameScope) {
     let visitors = first_names(settings.visitors.iter().map(ToString::to_string));
-    let lists_everybody =
-        settings.visitors.iter().any(|visitor| matches!(visitor, Visitor::Range(range) if range.is_default_route()));
+    let lists_everybody = settings
+        .visitors
+        .iter()
+        .any(|visitor| matches!(visitor, VisitorEntry::Range(range) if range.is_default_route()));
 
     (entry_point.openness, entry_point.who) = if settings.private {
         entry_point.decided_by.push("`private`".to_owned());

@@ -34,6 +34,10 @@ pub(crate) mod proposal {
     pub use crate::proposal::ProposalReview as Review;
 }
 
+pub(crate) mod root {
+    pub use crate::{DefinitionId as Key, DefinitionKind as Kind};
+}
+
 pub(crate) mod trial {
     pub use crate::trial::TrialVerdict as Verdict;
 }

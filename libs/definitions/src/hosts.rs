@@ -9,7 +9,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::membership::SubnetReservations;
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 
@@ -30,7 +30,7 @@ pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool
     let mut hosts = HostDefinitions::new();
     for certificate in certificates {
         // A host that has picked a former member's name does not get that one's place in the file either.
-        let has_name = key_named(Kind::HOST, &certificate.name).is_ok() && !certificate.is_name_withheld();
+        let has_name = key_named(DefinitionKind::HOST, &certificate.name).is_ok() && !certificate.is_name_withheld();
         if !has_name || certificate.labels.contains_key(NODE_LABEL) || certificate.ephemeral_timeout().is_some() {
             continue;
         }
@@ -46,7 +46,7 @@ pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool
 #[must_use]
 pub fn awaited(store: &Definitions, members: &HostDefinitions, now_ms: u64) -> HostDefinitions {
     let mut hosts = HostDefinitions::new();
-    for entry in store.of_kind(Kind::HOST).filter(|entry| !members.contains_key(&entry.key().name)) {
+    for entry in store.of_kind(DefinitionKind::HOST).filter(|entry| !members.contains_key(&entry.key().name)) {
         if let Some(Ok(Definition::Host(host))) = entry.text_at(now_ms).map(|text| Definition::parse(entry.key(), text))
         {
             hosts.insert(entry.key().name.clone(), host);
@@ -61,7 +61,7 @@ pub fn awaited(store: &Definitions, members: &HostDefinitions, now_ms: u64) -> H
 #[must_use]
 pub fn reservations(store: &Definitions, now_ms: u64) -> SubnetReservations {
     let mut reserved = BTreeSet::new();
-    for key in store.of_kind(Kind::HOST).map(|entry| entry.key()) {
+    for key in store.of_kind(DefinitionKind::HOST).map(|entry| entry.key()) {
         let subnets = possible_texts(store, key, now_ms).flat_map(|text| subnets_in(&key.name, text));
         reserved.extend(subnets.map(|subnet| (subnet, key.name.clone())));
     }
@@ -80,7 +80,9 @@ pub fn subnet_warnings(proposal: &Proposal, certificates: &[&Certificate], pool:
         let subnets = certificate.grants.iter().map(|grant| grant.prefix()).filter(is_in_pool);
         claims.extend(subnets.map(|subnet| (subnet, certificate.name.as_str(), false)));
     }
-    for (name, text) in proposal.outcome(Kind::HOST).into_iter().filter(|(name, _)| !members.contains_key(*name)) {
+    for (name, text) in
+        proposal.outcome(DefinitionKind::HOST).into_iter().filter(|(name, _)| !members.contains_key(*name))
+    {
         claims.extend(subnets_in(name, text).into_iter().map(|subnet| (subnet, name, true)));
     }
     claims.sort_by_key(|(subnet, name, is_awaited)| (subnet.addr(), subnet.len(), *is_awaited, *name));
@@ -114,7 +116,7 @@ pub fn subnet_warnings(proposal: &Proposal, certificates: &[&Certificate], pool:
 }
 
 fn subnets_in(name: &str, text: &str) -> BTreeSet<Prefix> {
-    match Definition::parse(&Key::new(Kind::HOST, name), text) {
+    match Definition::parse(&DefinitionId::new(DefinitionKind::HOST, name), text) {
         Ok(Definition::Host(host)) => host.subnets,
         _ => BTreeSet::new(),
     }
@@ -124,7 +126,7 @@ fn subnets_in(name: &str, text: &str) -> BTreeSet<Prefix> {
 #[must_use]
 pub fn review(proposal: &Proposal, members: &HostDefinitions) -> ProposalReview {
     let mut review = ProposalReview::default();
-    for (key, text) in proposal.of_kind(Kind::HOST) {
+    for (key, text) in proposal.of_kind(DefinitionKind::HOST) {
         let Some(text) = text else {
             review.edits.extend(proposal.edit(key, None));
             continue;
@@ -154,7 +156,7 @@ pub fn review(proposal: &Proposal, members: &HostDefinitions) -> ProposalReview 
     review
 }
 
-fn difference(key: &Key, member: &HostDefinition, desired: &HostDefinition) -> String {
+fn difference(key: &DefinitionId, member: &HostDefinition, desired: &HostDefinition) -> String {
     let list = |host: &HostDefinition| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
     let what = if desired.subnets.is_subset(&member.subnets) {
         "has labels that differ from the file".to_owned()

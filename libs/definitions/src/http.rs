@@ -9,7 +9,7 @@ use overlay_routes::compose::{BaseDefinition, SettingSet};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::{self, SiteSettings};
 use overlay_routes::{ProxyDefinition, Site, ValidationError};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 #[doc(hidden)]
 pub use crate::former_names::http::*;
@@ -66,15 +66,15 @@ impl HttpDefinition {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(key: &Key, text: &str) -> Result<Self, ValidationError> {
+    pub fn parse(key: &DefinitionId, text: &str) -> Result<Self, ValidationError> {
         let name = &key.name;
         match key.kind {
-            Kind::PROXY => ProxyDefinition::parse(text).map(Self::Proxy),
-            Kind::SITE => ParsedSite::parse(name, text).map(Self::Site),
-            Kind::DELEGATION => ParsedSite::parse_delegation(text).map(Self::Delegation),
-            Kind::SERVICE_RULES => ServiceRules::parse(name, text).map(Self::ServiceRules),
-            Kind::MESH => mesh::settings(text).map(Self::Mesh),
-            Kind::SETTINGS => SettingSet::parse(name, text).map(|set| Self::Settings(set.into_site())),
+            DefinitionKind::PROXY => ProxyDefinition::parse(text).map(Self::Proxy),
+            DefinitionKind::SITE => ParsedSite::parse(name, text).map(Self::Site),
+            DefinitionKind::DELEGATION => ParsedSite::parse_delegation(text).map(Self::Delegation),
+            DefinitionKind::SERVICE_RULES => ServiceRules::parse(name, text).map(Self::ServiceRules),
+            DefinitionKind::MESH => mesh::settings(text).map(Self::Mesh),
+            DefinitionKind::SETTINGS => SettingSet::parse(name, text).map(|set| Self::Settings(set.into_site())),
             _ => Err(ValidationError::new("", "this release does not know its kind")),
         }
     }

@@ -18,11 +18,14 @@ pub mod stored;
 pub mod trial;
 
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-pub use overlay_wire::definition::{Key, Kind};
+pub use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 pub use self::definition::{Definition, DefinitionSet};
 
+#[doc(hidden)]
+pub use crate::former_names::root::*;
+
 /// Returns the current versions of sites and the mesh, including removals.
 pub fn http_entries(store: &Definitions) -> impl Iterator<Item = &DefinitionEntry> {
-    Kind::HTTP.into_iter().flat_map(|kind| store.of_kind(kind)).map(|entry| &**entry)
+    DefinitionKind::HTTP.into_iter().flat_map(|kind| store.of_kind(kind)).map(|entry| &**entry)
 }

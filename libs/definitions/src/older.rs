@@ -29,7 +29,7 @@ use overlay_config::Config;
 use overlay_control::first_names;
 use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_wire::gossip::body::{FEATURE_CLOSED_PORTS, FEATURE_DEFINITIONS, FEATURE_TRIALS};
-use overlay_wire::policy::{PolicySet, Rule};
+use overlay_wire::policy::{FilterRule, PolicySet};
 
 #[doc(hidden)]
 pub use crate::former_names::older::*;
@@ -52,14 +52,14 @@ pub fn is_before_0_5(member: &MemberView) -> bool {
 /// Says why a policy cannot be enforced everywhere, if it has a word that some members do not know.
 #[must_use]
 pub fn unenforceable(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
-    let needs = |has_word: fn(&Rule) -> bool, feature: u64, what: &str, release: &str| {
+    let needs = |has_word: fn(&FilterRule) -> bool, feature: u64, what: &str, release: &str| {
         let place = policy.rules.iter().position(has_word)?;
         let names = first_names(members.iter().filter(|member| member.lacks(feature)).map(|member| &member.name));
         (!names.is_empty())
             .then(|| format!("rule {} {what}, for which {names} would need release {release}", place + 1))
     };
-    needs(Rule::closes_published, FEATURE_CLOSED_PORTS, "closes published ports", "0.6.0")
-        .or_else(|| needs(Rule::names_domain_or_project, FEATURE_TRIALS, "has a domain or a project", "0.5.0"))
+    needs(FilterRule::closes_published, FEATURE_CLOSED_PORTS, "closes published ports", "0.6.0")
+        .or_else(|| needs(FilterRule::names_domain_or_project, FEATURE_TRIALS, "has a domain or a project", "0.5.0"))
 }
 
 /// This host at the moment at which it exchanges records with older members.

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, PruneRequest};
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
-use overlay_wire::definition::{Content, Key, Kind, Trial};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial};
 
 use crate::older::meaning;
 
@@ -26,7 +26,7 @@ pub struct Proposal {
     /// The active definitions.
     pub current: Definitions,
     /// The new texts in their plain form; `None` for a removal.
-    pub changes: BTreeMap<Key, Option<String>>,
+    pub changes: BTreeMap<DefinitionId, Option<String>>,
     /// The length of their trial, in milliseconds.
     pub trial_ms: Option<u64>,
     /// The source of the texts.
@@ -57,14 +57,14 @@ impl Proposal {
     }
 
     /// Returns the changes of one kind.
-    pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = (&Key, Option<&str>)> {
-        let changes = self.changes.range(Key::new(kind, "")..).take_while(move |(key, _)| key.kind == kind);
+    pub fn of_kind(&self, kind: DefinitionKind) -> impl Iterator<Item = (&DefinitionId, Option<&str>)> {
+        let changes = self.changes.range(DefinitionId::new(kind, "")..).take_while(move |(key, _)| key.kind == kind);
         changes.map(|(key, text)| (key, text.as_deref()))
     }
 
     /// Returns the texts of one kind by name, as they would be afterwards.
     #[must_use]
-    pub fn outcome(&self, kind: Kind) -> BTreeMap<&str, &str> {
+    pub fn outcome(&self, kind: DefinitionKind) -> BTreeMap<&str, &str> {
         let kept = self.current.of_kind(kind).filter(|entry| !self.changes.contains_key(entry.key()));
         let all = kept.map(|entry| (entry.key(), entry.text_at(self.now_ms))).chain(self.of_kind(kind));
         all.filter_map(|(key, text)| Some((key.name.as_str(), text?))).collect()
@@ -72,7 +72,7 @@ impl Proposal {
 
     /// Returns the active text of a definition, with all that it means.
     #[must_use]
-    pub fn current_text(&self, key: &Key) -> Option<Cow<'_, str>> {
+    pub fn current_text(&self, key: &DefinitionId) -> Option<Cow<'_, str>> {
         meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)
     }
 
@@ -90,7 +90,7 @@ impl Proposal {
     /// Returns the end of its trial, which all its changes share. The policy can state only whole seconds.
     #[must_use]
     pub fn trial_end_ms(&self) -> Option<u64> {
-        let unit_ms = if self.of_kind(Kind::POLICY).next().is_some() { 1000 } else { 1 };
+        let unit_ms = if self.of_kind(DefinitionKind::POLICY).next().is_some() { 1000 } else { 1 };
         Some(self.now_ms.next_multiple_of(unit_ms) + self.trial_ms?.next_multiple_of(unit_ms))
     }
 
@@ -98,7 +98,7 @@ impl Proposal {
     ///
     /// Writing the text on trial again confirms it, or makes it part of this trial too. A second trial carries the text before both.
     #[must_use]
-    pub fn edit(&self, key: &Key, text: Option<String>) -> Option<DefinitionEdit> {
+    pub fn edit(&self, key: &DefinitionId, text: Option<String>) -> Option<DefinitionEdit> {
         let current = self.current.current(key);
         let current_text = self.current_text(key);
         let running = current.and_then(|entry| Some((entry, entry.trial_at(self.now_ms)?)));
@@ -112,7 +112,7 @@ impl Proposal {
             }
             None => current_text,
         };
-        let trial = self.trial_end_ms().map(|until_ms| Trial { until_ms, before: before.map(Cow::into_owned) });
+        let trial = self.trial_end_ms().map(|until_ms| EntryTrial { until_ms, before: before.map(Cow::into_owned) });
         Some(DefinitionEdit::Write {
             key: key.clone(),
             base: current.map(|entry| entry.id()),
@@ -134,7 +134,7 @@ pub struct ProposalReview {
 
 impl ProposalReview {
     /// Records an error in a definition, or in one of its fields.
-    pub fn refuse(&mut self, key: &Key, field: Option<&str>, error: ApiError) {
+    pub fn refuse(&mut self, key: &DefinitionId, field: Option<&str>, error: ApiError) {
         self.faults.push(DefinitionFault { key: key.clone(), field: field.map(str::to_owned), error });
     }
 
@@ -156,9 +156,13 @@ pub fn base_of(entry: &DefinitionEntry, now_ms: u64) -> BaseVersion {
 ///
 /// # Errors
 /// With the first such definition.
-pub fn check_pruning<'a>(request: &PruneRequest, existing: impl IntoIterator<Item = &'a Key>) -> Result<(), EditError> {
-    let seen: BTreeSet<&Key> = request.changes.changes.iter().map(|change| &change.key).chain(&request.kept).collect();
-    let is_pruned = |key: &Key| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(&key.kind));
+pub fn check_pruning<'a>(
+    request: &PruneRequest,
+    existing: impl IntoIterator<Item = &'a DefinitionId>,
+) -> Result<(), EditError> {
+    let seen: BTreeSet<&DefinitionId> =
+        request.changes.changes.iter().map(|change| &change.key).chain(&request.kept).collect();
+    let is_pruned = |key: &DefinitionId| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(&key.kind));
 
     match existing.into_iter().find(|key| is_pruned(key) && !seen.contains(key)) {
         Some(unseen) => Err(EditError::Stale(unseen.clone())),
@@ -197,15 +201,16 @@ pub fn no_right() -> ApiError {
 mod tests {
     use overlay_routing::definitions::ImportedVersion;
     use overlay_wire::HostId;
-    use overlay_wire::definition::Author;
+    use overlay_wire::definition::VersionAuthor;
 
     use super::*;
 
     #[test]
     fn change_that_was_read_during_a_trial_is_stale_after_its_end() {
-        let key = Key::new(Kind::SITE, "a.test");
-        let content = Content { text: Some("tried".to_owned()), trial: Some(Trial { until_ms: 10, before: None }) };
-        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+        let key = DefinitionId::new(DefinitionKind::SITE, "a.test");
+        let content =
+            Content { text: Some("tried".to_owned()), trial: Some(EntryTrial { until_ms: 10, before: None }) };
+        let author = VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() };
         let mut definitions = Definitions::default();
         definitions.import([ImportedVersion { key: key.clone(), rank: 1, content, author }], 1);
 

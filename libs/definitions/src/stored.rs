@@ -5,9 +5,9 @@ mod parsed;
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::service::{Definition, PortProtocol, ServicePort, SpecError, is_service_name};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
+use overlay_wire::service::{PortProtocol, ServiceDefinition, ServicePort, SpecError, is_service_name};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -23,20 +23,20 @@ const MAX_MESSAGE_CHARS: usize = 300;
 /// A definition that is stored as text.
 pub trait StoredText: Clone + PartialEq {
     /// The kinds that have this type.
-    const KINDS: &'static [Kind];
+    const KINDS: &'static [DefinitionKind];
 
     /// Parses and validates a text. It ignores unknown fields, which a later release may have written.
     ///
     /// # Errors
     /// When the name or the text is invalid.
-    fn parse(key: &Key, text: &str) -> Result<Self, SpecError>;
+    fn parse(key: &DefinitionId, text: &str) -> Result<Self, SpecError>;
 
     /// Returns the canonical text.
     fn to_text(&self) -> String;
 
     /// Returns the definition in effect, if there is a readable one.
     #[must_use]
-    fn in_force(store: &Definitions, key: &Key, now_ms: u64) -> Option<Self> {
+    fn in_force(store: &Definitions, key: &DefinitionId, now_ms: u64) -> Option<Self> {
         Self::parse(key, store.text(key, now_ms)?).ok()
     }
 
@@ -45,15 +45,15 @@ pub trait StoredText: Clone + PartialEq {
     fn unreadable_note(store: &Definitions, now_ms: u64) -> Option<String> {
         let keys = Self::KINDS.iter().flat_map(|kind| store.of_kind(*kind)).map(|entry| entry.key());
         let unreadable = keys.filter(|key| store.text(key, now_ms).is_some_and(|text| Self::parse(key, text).is_err()));
-        let names = first_names(unreadable.map(Key::to_string));
+        let names = first_names(unreadable.map(DefinitionId::to_string));
         (!names.is_empty()).then(|| format!("left out, because this release cannot read them: {names}"))
     }
 }
 
-impl StoredText for Definition {
-    const KINDS: &'static [Kind] = &[Kind::SERVICE];
+impl StoredText for ServiceDefinition {
+    const KINDS: &'static [DefinitionKind] = &[DefinitionKind::SERVICE];
 
-    fn parse(key: &Key, text: &str) -> Result<Self, SpecError> {
+    fn parse(key: &DefinitionId, text: &str) -> Result<Self, SpecError> {
         if !is_service_name(&key.name) {
             return Err(SpecError { field: "service", why: SpecError::name(&key.name) });
         }
@@ -70,11 +70,11 @@ impl StoredText for Definition {
 }
 
 impl StoredText for EdgeDefinition {
-    const KINDS: &'static [Kind] = &[Kind::PUBLIC_ADDRESS, Kind::EGRESS];
+    const KINDS: &'static [DefinitionKind] = &[DefinitionKind::PUBLIC_ADDRESS, DefinitionKind::EGRESS];
 
-    fn parse(key: &Key, text: &str) -> Result<Self, SpecError> {
+    fn parse(key: &DefinitionId, text: &str) -> Result<Self, SpecError> {
         let parsed = match key.kind {
-            Kind::EGRESS => serde_json::from_str(text).map(Self::Egress),
+            DefinitionKind::EGRESS => serde_json::from_str(text).map(Self::Egress),
             _ => serde_json::from_str(text).map(Self::Public),
         };
         let definition = parsed.map_err(|error| malformed(&error))?;
@@ -92,16 +92,16 @@ impl StoredText for EdgeDefinition {
 
 /// Returns the key of a service's public addresses, or of an egress rule.
 #[must_use]
-pub fn edge_key(purpose: Purpose, name: &str) -> Key {
+pub fn edge_key(purpose: EdgePurpose, name: &str) -> DefinitionId {
     match purpose {
-        Purpose::Public => Key::new(Kind::PUBLIC_ADDRESS, name),
-        Purpose::Egress => Key::new(Kind::EGRESS, name),
+        EdgePurpose::Public => DefinitionId::new(DefinitionKind::PUBLIC_ADDRESS, name),
+        EdgePurpose::Egress => DefinitionId::new(DefinitionKind::EGRESS, name),
     }
 }
 
 /// Returns the text of a service from this host's configuration file.
 #[must_use]
-pub fn configured_text(definition: &Definition) -> String {
+pub fn configured_text(definition: &ServiceDefinition) -> String {
     definition.to_text().replacen('{', CONFIGURED, 1)
 }
 
@@ -129,11 +129,11 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 /// Parses a service without its unknown fields. The type itself refuses them, because it also reads the configuration.
-fn parse_known_fields(text: &str) -> serde_json::Result<Definition> {
+fn parse_known_fields(text: &str) -> serde_json::Result<ServiceDefinition> {
     let port = ServicePort { name: String::new(), port: 0, target: 0, protocol: PortProtocol::Tcp };
-    let mut template = serde_json::to_value(Definition { ports: vec![port], ..Definition::default() })?;
+    let mut template = serde_json::to_value(ServiceDefinition { ports: vec![port], ..ServiceDefinition::default() })?;
     // Some fields are not written while they have their default.
-    for key in Definition::KEYS {
+    for key in ServiceDefinition::KEYS {
         template[key] = template[key].take();
     }
 
@@ -168,26 +168,29 @@ mod tests {
 
     #[test]
     fn keys_of_a_service_are_those_that_its_text_may_have() {
-        let error = serde_json::from_str::<Definition>(r#"{"unknown":1}"#).unwrap_err().to_string();
-        assert!(error.contains(&format!("one of `{}` at", Definition::KEYS.join("`, `"))), "{error}");
+        let error = serde_json::from_str::<ServiceDefinition>(r#"{"unknown":1}"#).unwrap_err().to_string();
+        assert!(error.contains(&format!("one of `{}` at", ServiceDefinition::KEYS.join("`, `"))), "{error}");
     }
 
-    fn parse(text: &str) -> Result<Definition, SpecError> {
-        Definition::parse(&Key::new(Kind::SERVICE, "web"), text)
+    fn parse(text: &str) -> Result<ServiceDefinition, SpecError> {
+        ServiceDefinition::parse(&DefinitionId::new(DefinitionKind::SERVICE, "web"), text)
     }
 
     #[test]
     fn text_of_a_later_release_keeps_its_known_fields() {
         let later = r#"{"new":1,"ports":[{"port":80,"new":2}],"limits":{"new":3},"on_fail":"keep"}"#;
-        let expected =
-            Definition { ports: vec!["80".parse().unwrap()], on_fail: OnFail::Keep, ..Definition::default() };
+        let expected = ServiceDefinition {
+            ports: vec!["80".parse().unwrap()],
+            on_fail: OnFail::Keep,
+            ..ServiceDefinition::default()
+        };
         assert_eq!(parse(later).unwrap(), expected);
         assert!(parse(r#"{"lb":"new"}"#).is_err());
     }
 
     #[test]
     fn configured_text_has_the_same_definition_and_sorts_last() {
-        let definition = Definition { on_fail: OnFail::Keep, ..Definition::default() };
+        let definition = ServiceDefinition { on_fail: OnFail::Keep, ..ServiceDefinition::default() };
         assert_eq!(parse(&definition.to_text()).unwrap(), definition);
         assert_eq!(parse(&configured_text(&definition)).unwrap(), definition);
         assert!(configured_text(&definition) > definition.to_text());

@@ -11,7 +11,7 @@ use overlay_control::{ApiError, Code, ProblemCode, Timestamp, first_names};
 pub use overlay_routing::definitions::TrialVerdict;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, has_trial};
 use overlay_routing::policy::stored as policy;
-use overlay_wire::definition::{Content, Key, Kind, TrialId};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, TrialId};
 
 pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
 use crate::older::meaning;
@@ -38,7 +38,7 @@ pub fn running(store: &Definitions, now_ms: u64) -> Vec<RunningTrial> {
 /// Describes a trial in one sentence.
 #[must_use]
 pub fn describe(trial: &RunningTrial) -> String {
-    let names = first_names(trial.keys.iter().map(Key::to_string));
+    let names = first_names(trial.keys.iter().map(DefinitionId::to_string));
     format!("the change of {names} from {} is on trial until {}", trial.author, trial.until.to_short_string())
 }
 
@@ -60,7 +60,7 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
 #[must_use]
 pub fn end_trials(
     definitions: &Definitions,
-    kinds: &[Kind],
+    kinds: &[DefinitionKind],
     verdict: TrialVerdict,
     now_ms: u64,
 ) -> Vec<DefinitionEdit> {
@@ -79,7 +79,7 @@ fn end_trial(
     verdict: TrialVerdict,
     now_ms: u64,
 ) -> Option<DefinitionEdit> {
-    let content = if entry.key().kind == Kind::POLICY {
+    let content = if entry.key().kind == DefinitionKind::POLICY {
         policy::verdict_content(entry, verdict)?
     } else {
         let text = entry.text_at(if verdict == TrialVerdict::Confirm { now_ms } else { u64::MAX });
@@ -99,11 +99,19 @@ pub fn is_repetition(store: &Definitions, edit: &DefinitionEdit, now_ms: u64) ->
     };
 
     let tried = &tried.version().content;
-    if key.kind == Kind::POLICY { policy::rules(content) == policy::rules(tried) } else { content.text == tried.text }
+    if key.kind == DefinitionKind::POLICY {
+        policy::rules(content) == policy::rules(tried)
+    } else {
+        content.text == tried.text
+    }
 }
 
 /// Returns a definition's text in effect, and those to which its trials may go back.
-pub fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> impl Iterator<Item = &'a str> + use<'a> {
+pub fn possible_texts<'a>(
+    store: &'a Definitions,
+    key: &DefinitionId,
+    now_ms: u64,
+) -> impl Iterator<Item = &'a str> + use<'a> {
     let versions = store.entries_of(key);
     let is_on_trial = versions.first().is_some_and(|current| current.is_running(now_ms));
     let possible = versions.iter().take(if is_on_trial { usize::MAX } else { 1 });
@@ -152,7 +160,7 @@ pub fn permanence_note(store: &Definitions, edits: &[DefinitionEdit], now_ms: u6
 /// Unless that is the case.
 pub fn check_idle(
     store: &Definitions,
-    kinds: &[Kind],
+    kinds: &[DefinitionKind],
     unchanged_at_ms: Option<u64>,
     now_ms: u64,
 ) -> Result<(), ApiError> {
@@ -163,7 +171,7 @@ pub fn check_idle(
     }
 
     let Some(end_ms) = last_end_ms else {
-        if kinds == [Kind::POLICY] {
+        if kinds == [DefinitionKind::POLICY] {
             let why = "the newest policy is permanently active";
             let next = "see `overlayctl policy status`";
             return Err(ApiError::new(Code::Conflict, "nothing is waiting for confirmation", why, next));

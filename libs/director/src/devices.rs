@@ -18,7 +18,7 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
-use overlay_wire::device::Device;
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::policy::PolicySet;
 
 pub use self::plain::DeviceHosts;
@@ -104,7 +104,7 @@ fn index(prefixes: impl IntoIterator<Item = Prefix>) -> Fib<()> {
 /// The part of the director that follows the definitions of devices.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceFeed {
-    definitions: ParsedDefinitions<Device>,
+    definitions: ParsedDefinitions<DeviceSpec>,
 }
 
 impl DeviceFeed {

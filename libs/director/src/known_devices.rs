@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::definition::Key;
-use overlay_wire::device::Device;
+use overlay_wire::definition::DefinitionId;
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::service::SpecError;
 
 /// The devices of the cluster.
@@ -14,14 +14,14 @@ pub struct KnownDevices {
     /// The readable ones.
     pub by_name: BTreeMap<String, KnownDevice>,
     /// The definitions that this release cannot read.
-    pub unreadable: BTreeMap<Key, SpecError>,
+    pub unreadable: BTreeMap<DefinitionId, SpecError>,
 }
 
 /// A device as this host sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownDevice {
     /// Its definition.
-    pub device: Device,
+    pub device: DeviceSpec,
     /// The name of its host, if that is a member.
     pub host_name: Option<String>,
     /// Whether its tunnel ends at this host.
@@ -45,7 +45,7 @@ pub enum DeviceState {
 
 impl KnownDevices {
     /// The devices to which this host has a tunnel.
-    pub(crate) fn served_here(&self) -> impl Iterator<Item = (&str, &Device)> {
+    pub(crate) fn served_here(&self) -> impl Iterator<Item = (&str, &DeviceSpec)> {
         let served = self.by_name.iter().filter(|(_, known)| known.is_here && known.state == DeviceState::Active);
         served.map(|(name, known)| (name.as_str(), &known.device))
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_services::Catalogue;
-use overlay_wire::policy::{Action, PolicySet, Selector};
+use overlay_wire::policy::{FilterAction, PolicySet, Selector};
 use overlay_wire::{HostId, Prefix};
 
 use crate::DirectorStep;
@@ -105,7 +105,8 @@ impl NameMemoryUpdater {
 
 /// The host names to which a policy allows something.
 pub fn privileged_hosts(policy: &PolicySet) -> impl Iterator<Item = &str> {
-    let ends = policy.rules.iter().filter(|rule| rule.action == Action::Allow).flat_map(|rule| [&rule.from, &rule.to]);
+    let ends =
+        policy.rules.iter().filter(|rule| rule.action == FilterAction::Allow).flat_map(|rule| [&rule.from, &rule.to]);
     ends.filter_map(|end| if let Selector::Host(name) = end { Some(name.as_str()) } else { None })
 }
 

@@ -7,7 +7,7 @@ mod tests;
 
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{GossipEvent, MirrorScope};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
 pub use self::stored::{MAX_DEFINED_NETWORKS, NetworkCorrection, StoredNetwork, defined_networks, plain_text};
@@ -32,16 +32,17 @@ impl NetworkFeed {
 
         let current = context.gossip.definitions();
         let mirror = Some(context.gossip.mirror());
-        context
-            .scheduler
-            .mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), DirectorStep::Networks);
+        context.scheduler.mark_if(
+            mirror != self.mirror || !current.has_same(&self.seen, DefinitionKind::NETWORK),
+            DirectorStep::Networks,
+        );
         self.seen = current.clone();
         self.mirror = mirror;
     }
 
     pub(crate) fn publish(context: &mut StepContext<'_>) {
         let current = context.gossip.definitions();
-        for name in current.of_kind(Kind::NETWORK).map(|entry| &entry.key().name) {
+        for name in current.of_kind(DefinitionKind::NETWORK).map(|entry| &entry.key().name) {
             if StoredNetwork::read(current, name, context.unix_ms) == StoredNetwork::Unreadable {
                 context.out.warn(
                     "network-unreadable",

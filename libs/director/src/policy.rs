@@ -14,7 +14,7 @@ use overlay_dataplane::ServedPorts;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::policy::{PolicyRefusal, PolicyTracker, read_rules, stored};
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::PolicyMade;
+use overlay_wire::membership::RevisionOrigin;
 use overlay_wire::policy::PolicySet;
 
 pub use self::change::{PolicyChange, PolicyEdit, RevisionId, no_policy_right, policy_edit};
@@ -206,11 +206,11 @@ impl PolicyRollout {
 
 /// Describes how a revision came to be.
 #[must_use]
-pub fn describe_origin(made: PolicyMade) -> String {
+pub fn describe_origin(made: RevisionOrigin) -> String {
     match made {
-        PolicyMade::Applied => "applied from a file".to_owned(),
-        PolicyMade::Confirmed(of) => format!("confirms {of}"),
-        PolicyMade::RolledBack(0) => "no policy of the cluster".to_owned(),
-        PolicyMade::RolledBack(to) => format!("back to {to}"),
+        RevisionOrigin::Applied => "applied from a file".to_owned(),
+        RevisionOrigin::Confirmed(of) => format!("confirms {of}"),
+        RevisionOrigin::RolledBack(0) => "no policy of the cluster".to_owned(),
+        RevisionOrigin::RolledBack(to) => format!("back to {to}"),
     }
 }

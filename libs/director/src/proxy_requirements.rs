@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_dataplane::policy::{CompiledPolicy, PolicyWarning, ProxyPort, ProxyPorts};
-use overlay_wire::edge::Public;
-use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::edge::PublicAddresses;
+use overlay_wire::policy::{DefaultPolicy, FilterRule, PolicySet};
+use overlay_wire::service::visitor::VisitorEntry;
 use serde::{Deserialize, Serialize};
 
 use crate::NameMemory;
@@ -22,7 +22,7 @@ pub struct ProxyRequirements {
     /// The addresses of all their endpoints.
     pub addresses: Vec<IpAddr>,
     /// The rules that let them reach their sites' instances in other networks.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<FilterRule>,
     /// The addresses for each name below `site`.
     pub names: BTreeMap<String, Vec<IpAddr>>,
     /// The addresses for each private site. A public site below a private wildcard has `None`.
@@ -41,7 +41,7 @@ pub struct ProxyRequirements {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedName {
     /// The list.
-    pub visitors: Vec<Visitor>,
+    pub visitors: Vec<VisitorEntry>,
     /// The addresses for devices: those of its running proxies.
     pub proxies: Vec<IpAddr>,
     /// The addresses for containers, if the list may have any.
@@ -113,7 +113,7 @@ pub struct PublicProxy {
     /// Its name.
     pub name: String,
     /// Its addresses and hosts.
-    pub public: Public,
+    pub public: PublicAddresses,
     /// This host's ports for HTTP and HTTPS, while it serves here.
     pub ports: Option<[u16; 2]>,
     /// Whether it serves on any host.
@@ -145,7 +145,7 @@ pub(crate) struct ExtendedPolicy(Option<(Arc<PolicySet>, Arc<PolicySet>)>);
 
 impl ExtendedPolicy {
     /// The result is the same `Arc` for as long as both parts stay the same.
-    pub(crate) fn of(&mut self, policy: Arc<PolicySet>, rules: &[Rule]) -> Arc<PolicySet> {
+    pub(crate) fn of(&mut self, policy: Arc<PolicySet>, rules: &[FilterRule]) -> Arc<PolicySet> {
         if rules.is_empty() || policy.default == DefaultPolicy::Deny {
             self.0 = None;
             return policy;

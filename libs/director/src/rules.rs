@@ -15,7 +15,7 @@ use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
-use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, Selector};
 
 use crate::known_devices::KnownDevices;
 use crate::{HostKind, NameMemory, ProxyRequirements};
@@ -163,7 +163,7 @@ pub(crate) fn whole_container_services(policy: &PolicySet) -> BTreeSet<&str> {
         if let Selector::Service(name) = end { Some(name) } else { None }
     }
 
-    let restricts = |rule: &&Rule| rule.action != Action::Allow || rule.options.http.is_some();
+    let restricts = |rule: &&FilterRule| rule.action != FilterAction::Allow || rule.options.http.is_some();
     let ends = policy.rules.iter().filter(restricts).flat_map(|rule| [&rule.from, &rule.to]);
     let mut names: BTreeSet<&str> = ends.filter_map(service).collect();
     if !names.is_empty() {

@@ -17,7 +17,7 @@ pub use diagnostic::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyPart};
 pub use network_policy::NetworkPolicyObject;
 pub use node::NodeObject;
 
-use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, RequestLimit};
+use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, KubernetesPolicy, RequestLimit};
 use values::LenientValue;
 
 #[doc(hidden)]
@@ -50,7 +50,7 @@ pub struct ReducedPolicy {
     /// `NAMESPACE/NAME` for a NetworkPolicy, and `NAME` for a ClusterNetworkPolicy.
     pub key: String,
     /// The policy to enforce. Each rule keeps its position in the object.
-    pub policy: Policy,
+    pub policy: KubernetesPolicy,
     /// The parts that are not enforced as they were written.
     pub flaws: Vec<PolicyDiagnostic>,
 }
@@ -89,7 +89,7 @@ impl PolicyMetadata {
     }
 
     /// Applies the annotations about HTTP requests to a policy that is otherwise complete.
-    fn limit_requests(&self, policy: &mut Policy, diagnostics: &mut Vec<PolicyDiagnostic>) {
+    fn limit_requests(&self, policy: &mut KubernetesPolicy, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let Some(PolicyAnnotations { http: Some(text), http_audit, .. }) = &self.annotations else { return };
         let audit = is_true(http_audit.as_ref()).unwrap_or_else(|fault| {
             let part = PolicyPart::Annotation(HTTP_AUDIT_ANNOTATION);

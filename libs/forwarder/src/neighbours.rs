@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
-use overlay_wire::neighbour::{ETHERTYPE_ARP, ETHERTYPE_IPV6, Frame, Mac, solicited_node};
+use overlay_wire::neighbour::{ETHERTYPE_ARP, ETHERTYPE_IPV6, MacAddress, NeighbourFrame, solicited_node};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
 use socket2::{Domain, SockFilter, Socket, Type};
@@ -47,7 +47,7 @@ pub struct EthernetInterface {
     /// Its name.
     pub name: String,
     /// Its hardware address.
-    pub mac: Mac,
+    pub mac: MacAddress,
     /// Whether it is up and has a carrier.
     pub is_running: bool,
 }
@@ -66,7 +66,7 @@ impl EthernetInterface {
         for attribute in link.attributes {
             match attribute {
                 LinkAttribute::IfName(found) => name = Some(found),
-                LinkAttribute::Address(bytes) => mac = bytes.try_into().ok().map(Mac),
+                LinkAttribute::Address(bytes) => mac = bytes.try_into().ok().map(MacAddress),
                 _ => {}
             }
         }
@@ -135,13 +135,13 @@ impl NeighbourSocket {
     ///
     /// # Errors
     /// When the interface is down or its queue is full.
-    pub fn send(&self, frame: &Frame) -> io::Result<()> {
+    pub fn send(&self, frame: &NeighbourFrame) -> io::Result<()> {
         self.frames.send(&frame.emit()).map(drop)
     }
 
     /// The frames that wait and are meant for this interface.
     #[must_use]
-    pub fn receive(&self) -> Vec<Frame> {
+    pub fn receive(&self) -> Vec<NeighbourFrame> {
         let (mut frames, mut buffer) = (Vec::new(), [0u8; FRAME_BYTES]);
         for _ in 0..FRAMES_AT_ONCE {
             // SAFETY: all-zero bytes are a valid sockaddr_ll.
@@ -153,7 +153,7 @@ impl NeighbourSocket {
             let Ok(len) = usize::try_from(len) else { break };
             // The socket also gets the frames of VLANs on its interface, and flooded ones that are for other machines.
             if from.sll_ifindex == self.index.cast_signed() && from.sll_pkttype <= libc::PACKET_MULTICAST {
-                frames.extend(buffer.get(..len).and_then(Frame::parse));
+                frames.extend(buffer.get(..len).and_then(NeighbourFrame::parse));
             }
         }
         frames

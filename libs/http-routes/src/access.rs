@@ -4,7 +4,7 @@
 
 use http::request::Parts;
 use http::{HeaderMap, Method};
-use overlay_wire::policy::{Action, RequestCheck, Requests};
+use overlay_wire::policy::{FilterAction, RequestCheck, RequestMatcher};
 
 use crate::Reason;
 use crate::forwarded::remove_alike;
@@ -40,8 +40,8 @@ pub fn admit<'a>(
     checked: &mut CheckedRequest,
     paths: PathForm,
 ) -> AccessVerdict<'a> {
-    let on_method = DependentRule::of(checks, Requests::depends_on_method);
-    let on_path = DependentRule::of(checks, Requests::depends_on_path);
+    let on_method = DependentRule::of(checks, RequestMatcher::depends_on_method);
+    let on_path = DependentRule::of(checks, RequestMatcher::depends_on_path);
     let on_either = on_method.max(on_path);
 
     let mut objection = AccessVerdict::Allowed(None);
@@ -76,19 +76,20 @@ enum DependentRule<'a> {
 }
 
 impl<'a> DependentRule<'a> {
-    fn of(checks: &'a [RequestCheck], depends: fn(&Requests) -> bool) -> Self {
+    fn of(checks: &'a [RequestCheck], depends: fn(&RequestMatcher) -> bool) -> Self {
         // No request gets past an enforced rule that covers them all.
-        let is_selective = |requests: &Requests| requests.depends_on_method() || requests.depends_on_path();
+        let is_selective = |requests: &RequestMatcher| requests.depends_on_method() || requests.depends_on_path();
         let is_final = |check: &RequestCheck| !check.is_audited && !check.requests.as_ref().is_some_and(is_selective);
         let (selective, rest) = checks.split_at(checks.iter().position(is_final).unwrap_or(checks.len()));
 
-        let refuses_rest = rest.first().is_some_and(|check| check.requests.is_some() && check.action != Action::Allow);
+        let refuses_rest =
+            rest.first().is_some_and(|check| check.requests.is_some() && check.action != FilterAction::Allow);
         let can_refuse = refuses_rest || selective.iter().any(|check| !check.is_audited);
 
         let mut strictest = Self::None;
         for check in selective.iter().filter(|check| check.requests.as_ref().is_some_and(depends)) {
             // An `allow` on audit still exempts its requests from the rules that are enforced.
-            if !check.is_audited || check.action == Action::Allow && can_refuse {
+            if !check.is_audited || check.action == FilterAction::Allow && can_refuse {
                 return Self::Enforced(&check.by);
             }
             if strictest == Self::None {
@@ -181,7 +182,7 @@ fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Acce
     let (mut passed_over, mut audited): (Option<&RequestCheck>, _) = (None, None);
     for check in checks {
         let is_covered = check.requests.as_ref().is_none_or(|it| it.cover(check.action, method, path));
-        match (is_covered, check.action == Action::Allow) {
+        match (is_covered, check.action == FilterAction::Allow) {
             (false, true) if passed_over.is_none_or(|it| it.is_audited) => passed_over = Some(check),
             (false, _) => {}
             (true, true) => return audited.unwrap_or(AccessVerdict::Allowed(Some(&check.by))),
@@ -207,8 +208,8 @@ pub fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
 /// The names of the headers that [`remove_overrides`] removes.
 #[must_use]
 pub fn overrides(checks: &[RequestCheck]) -> &'static [&'static str] {
-    let on_method = DependentRule::of(checks, Requests::depends_on_method);
-    let on_path = DependentRule::of(checks, Requests::depends_on_path);
+    let on_method = DependentRule::of(checks, RequestMatcher::depends_on_method);
+    let on_path = DependentRule::of(checks, RequestMatcher::depends_on_path);
     match (on_method, on_path) {
         (DependentRule::Enforced(_), DependentRule::Enforced(_)) => &OVERRIDES,
         (DependentRule::Enforced(_), _) => METHOD_OVERRIDES,
@@ -227,7 +228,7 @@ mod tests {
         let check = |line: &&str| {
             let rest = line.trim_start_matches("audit ");
             let (action, requests) = rest.split_once(' ').map_or((rest, None), |(it, rest)| (it, Some(rest)));
-            let action = if action == "allow" { Action::Allow } else { Action::Deny };
+            let action = if action == "allow" { FilterAction::Allow } else { FilterAction::Deny };
             let requests = requests.map(|it| it.parse().unwrap());
             RequestCheck { by: (*line).to_owned(), action, requests, is_audited: rest != *line }
         };

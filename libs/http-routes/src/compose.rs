@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_wire::service::visitor::{self, Visitor};
+use overlay_wire::service::visitor::{self, VisitorEntry};
 use serde_json::{Value, json};
 
 pub use self::closed_reason::ClosedReason;
@@ -119,7 +119,7 @@ fn add_privacy(recipe: &SiteRecipe, table: &mut KeyTable) {
 
 /// Admits only the visitors that every list has, so a label can narrow its delegation's list and never widen it.
 fn add_visitors(recipe: &SiteRecipe, base: &RuleLayer, table: &mut KeyTable) -> Result<(), ClosedReason> {
-    let own: BTreeSet<Visitor> = base.site.settings.visitors.iter().cloned().collect();
+    let own: BTreeSet<VisitorEntry> = base.site.settings.visitors.iter().cloned().collect();
     let mut is_by_label = own.is_empty();
     let mut lists: Vec<_> = Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_lists()).collect();
     for (name, set) in recipe.usable_sets() {
@@ -137,7 +137,7 @@ fn add_visitors(recipe: &SiteRecipe, base: &RuleLayer, table: &mut KeyTable) -> 
     // A list opens an inner name to its ranges, and lets devices of other networks past `sources`. A label may do neither.
     let layers = recipe.usable_sets().map(|(_, set)| &set.layer).chain([base]);
     let has_sources = layers.flat_map(|layer| &layer.site.rules).any(|rule| !rule.sources.is_empty());
-    let has_devices = common.iter().any(|visitor| matches!(visitor, Visitor::Devices | Visitor::Device(_)));
+    let has_devices = common.iter().any(|visitor| matches!(visitor, VisitorEntry::Devices | VisitorEntry::Device(_)));
     if is_by_label && (recipe.is_inner || has_sources && has_devices) {
         table.insert("private".to_owned(), true.into());
     }

@@ -3,7 +3,7 @@
 use http::Method;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use serde::{Deserialize, Serialize};
 
 use crate::names::is_below;
@@ -40,7 +40,7 @@ pub struct CorsPolicy {
     #[serde(default)]
     pub credentials: bool,
     /// How long a browser may remember a preflight's response.
-    pub max_age: Option<Span>,
+    pub max_age: Option<TimeSpan>,
 }
 
 /// Whether a request is a preflight.

@@ -1,6 +1,6 @@
 //! Reads a definition out of the text that a daemon makes for itself and for 0.3.0 at once.
 
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
@@ -8,7 +8,7 @@ pub use crate::closed::{CLOSING_RULE, closed, is_closed, is_refusing};
 
 /// Returns the definition that a placeholder carries.
 #[must_use]
-pub fn original(subject: Subject, text: &str) -> Option<&str> {
+pub fn original(subject: SitesEntryKind, text: &str) -> Option<&str> {
     let rest = text.strip_prefix(&format!(r#"{{"{}":"#, carrier_key(subject)?))?;
     if !rest.starts_with('{') {
         return None;
@@ -21,10 +21,10 @@ pub fn original(subject: Subject, text: &str) -> Option<&str> {
 
 /// Returns the key under which a placeholder carries its definition. Its real value is never a table.
 #[must_use]
-pub fn carrier_key(subject: Subject) -> Option<&'static str> {
+pub fn carrier_key(subject: SitesEntryKind) -> Option<&'static str> {
     match subject {
-        Subject::Site | Subject::Delegation | Subject::Service => Some("rule"),
-        Subject::Proxy => Some("hosts"),
+        SitesEntryKind::Site | SitesEntryKind::Delegation | SitesEntryKind::Service => Some("rule"),
+        SitesEntryKind::Proxy => Some("hosts"),
         _ => None,
     }
 }

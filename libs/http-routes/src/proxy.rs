@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use overlay_wire::service::{Span, is_service_name};
+use overlay_wire::service::{TimeSpan, is_service_name};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -23,12 +23,12 @@ const MAX_HOSTS: usize = overlay_wire::edge::MAX_HOSTS;
 /// The highest limit on connections.
 const MAX_CONNECTIONS: u32 = 200_000;
 /// The longest wait for the record of a DNS challenge.
-const MAX_DNS_WAIT: Span = Span::from_secs(3600);
+const MAX_DNS_WAIT: TimeSpan = TimeSpan::from_secs(3600);
 const MAX_RESOLVERS: usize = 8;
 const MAX_LOCAL_DOMAINS: usize = 16;
 /// The start of the name under which the authority of a local domain is kept. No host name has a space.
 pub const LOCAL_AUTHORITY: &str = "local ";
-const SEND_TIMEOUTS: RangeInclusive<Span> = Span::from_secs(1)..=Span::from_secs(86_400);
+const SEND_TIMEOUTS: RangeInclusive<TimeSpan> = TimeSpan::from_secs(1)..=TimeSpan::from_secs(86_400);
 /// Parts of the names under which people may try to give credentials. No key has one.
 const CREDENTIAL_KEYWORDS: [&str; 12] = [
     "token",
@@ -86,7 +86,7 @@ pub struct ProxyDefinition {
     /// The same for one client. By default a client may use all the capacity that others leave.
     pub max_client_connections: u32,
     /// The time for which a client may stop reading a response.
-    pub send_timeout: Span,
+    pub send_timeout: TimeSpan,
 }
 
 impl Default for ProxyDefinition {
@@ -110,7 +110,7 @@ impl Default for ProxyDefinition {
             cache_size: Size(64 << 20),
             max_connections: 8192,
             max_client_connections: MAX_CONNECTIONS,
-            send_timeout: Span::from_secs(60),
+            send_timeout: TimeSpan::from_secs(60),
         }
     }
 }
@@ -132,9 +132,9 @@ pub struct AcmeSettings {
     /// The resolvers that find the zone of a DNS challenge; the host's if empty.
     pub resolvers: Vec<ResolverAddress>,
     /// The longest wait until the zone's servers have the record.
-    pub dns_timeout: Option<Span>,
+    pub dns_timeout: Option<TimeSpan>,
     /// A fixed wait that replaces asking those servers.
-    pub dns_delay: Option<Span>,
+    pub dns_delay: Option<TimeSpan>,
     /// Whether the names below a wildcard that keeps failing get certificates of their own.
     pub single_names: bool,
 }
@@ -161,7 +161,7 @@ impl AcmeSettings {
         if self.resolvers.len() > MAX_RESOLVERS {
             return Err(ValidationError::new("acme.resolvers", format!("name at most {MAX_RESOLVERS}")));
         }
-        if self.dns_timeout.is_some_and(|wait| wait < Span::from_secs(1) || wait > MAX_DNS_WAIT) {
+        if self.dns_timeout.is_some_and(|wait| wait < TimeSpan::from_secs(1) || wait > MAX_DNS_WAIT) {
             return Err(ValidationError::new("acme.dns_timeout", "write 1s to 1h"));
         }
         if self.dns_delay.is_some_and(|wait| wait > MAX_DNS_WAIT) {

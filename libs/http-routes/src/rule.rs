@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use http::HeaderName;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -78,11 +78,11 @@ keyed! {
         /// Whether the instances expect a PROXY header.
         pub proxy_protocol: bool => Connection Single,
         /// The wait for a response's head, from the last byte of the request.
-        pub timeout: Option<Span> => Request Single,
+        pub timeout: Option<TimeSpan> => Request Single,
         /// The longest silence after that.
-        pub idle_timeout: Option<Span> => Connection Single,
+        pub idle_timeout: Option<TimeSpan> => Connection Single,
         /// The time for which requests and streams may go on after their instance has ended.
-        pub drain_timeout: Option<Span> => Connection Single,
+        pub drain_timeout: Option<TimeSpan> => Connection Single,
         /// The retries beyond those that are always safe.
         pub retry: Option<Box<RetryPolicy>> => Request Single,
         /// The delays and errors that it injects.
@@ -195,7 +195,7 @@ impl UpstreamProtocol {
 #[serde(default, deny_unknown_fields)]
 pub struct FaultInjection {
     /// The pause before the request goes on. It counts towards the rule's timeout.
-    pub delay: Option<Span>,
+    pub delay: Option<TimeSpan>,
     /// The status of the response, in place of the service's.
     pub status: Option<u16>,
     /// The share of requests; all if absent.
@@ -264,9 +264,9 @@ pub struct RetryPolicy {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub statuses: Vec<u16>,
     /// The wait for each attempt.
-    pub timeout: Option<Span>,
+    pub timeout: Option<TimeSpan>,
     /// The pause before each retry.
-    pub backoff: Option<Span>,
+    pub backoff: Option<TimeSpan>,
     /// Whether requests such as POST are retried too, although they may have had an effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_methods: bool,
@@ -315,13 +315,13 @@ impl Rule {
     /// The wait for a response's head.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        self.timeout.map_or(TIMEOUT, Span::duration)
+        self.timeout.map_or(TIMEOUT, TimeSpan::duration)
     }
 
     /// The longest silence of a response or a tunnel.
     #[must_use]
     pub fn idle_timeout(&self) -> Duration {
-        self.idle_timeout.map_or(IDLE_TIMEOUT, Span::duration)
+        self.idle_timeout.map_or(IDLE_TIMEOUT, TimeSpan::duration)
     }
 
     /// Whether a client's address may use it.

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use http::request::Parts;
 use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -63,7 +63,7 @@ keyed! {
         /// Whether only clients inside the overlay reach it.
         pub private: bool => Connection Single,
         /// Who may open it; everybody if empty.
-        pub visitors: Vec<Visitor> => Connection List,
+        pub visitors: Vec<VisitorEntry> => Connection List,
         /// The treatment of plain HTTP.
         pub http: PlainHttp => Request Single,
         /// The source of its certificate; chosen by [`CertificateSource::of`] if absent.

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState, PROXY_NAME};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
@@ -80,8 +80,8 @@ pub struct Lease {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// Its labels.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
+    pub labels: LabelSet,
     /// Whether its labels are still pending.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
@@ -193,7 +193,7 @@ pub fn unix(now: SystemTime) -> u64 {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnLabels {
     /// By address; those without labels too.
-    pub known: BTreeMap<IpAddr, Arc<Labels>>,
+    pub known: BTreeMap<IpAddr, Arc<LabelSet>>,
     /// Addresses whose labels are still pending.
     pub awaited: BTreeSet<IpAddr>,
     /// The leases that belong to Kubernetes pods, by their numbers, with their addresses.
@@ -231,7 +231,7 @@ pub struct PodClaim {
 impl PodClaim {
     /// The pod of an endpoint with this UID, owner and labels; `None` if it is not a pod's.
     #[must_use]
-    pub fn of(uid: Option<&str>, owner: Option<&str>, labels: &Labels) -> Option<Self> {
+    pub fn of(uid: Option<&str>, owner: Option<&str>, labels: &LabelSet) -> Option<Self> {
         let [namespace, name] = [POD_NAMESPACE_LABEL, POD_NAME_LABEL].map(|key| labels.get(key));
         let is_named = owner.is_some_and(|it| it.starts_with(CNI_OWNER)) && namespace.is_some() && name.is_some();
         (uid.is_some() || is_named).then(|| Self {
@@ -501,7 +501,7 @@ mod tests {
             tenant: None,
             is_return: false,
             network: None,
-            labels: Labels::new(),
+            labels: LabelSet::new(),
             labels_awaited: false,
             pod_uid: None,
             bridge: None,

@@ -157,7 +157,7 @@ impl HostServices {
 mod tests {
     use std::time::Duration;
 
-    use overlay_wire::service::Definition;
+    use overlay_wire::service::ServiceDefinition;
 
     use super::*;
     use crate::catalogue::ServiceAuthor;
@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn defining(name: &str, at_ms: u64) -> HostServices {
-        let said = TimedDefinition { at_ms, definition: Some(Definition::default()) };
+        let said = TimedDefinition { at_ms, definition: Some(ServiceDefinition::default()) };
         HostServices { definitions: BTreeMap::from([("web".to_owned(), said)]), ..host(name) }
     }
 
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn stored_definition_is_in_force_and_a_differing_report_is_its_rival() {
-        let definition = Definition { connect_retries: 7, ..Definition::default() };
+        let definition = ServiceDefinition { connect_retries: 7, ..ServiceDefinition::default() };
         let author = ServiceAuthor { node: "gone".into(), at_ms: NOW_MS };
         let stored = StoredService { definition: Some(definition.clone()), author: author.clone(), rivals: Vec::new() };
         let empty = Catalogue::default();

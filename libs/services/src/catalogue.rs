@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::service::{Definition, Health, Instance, PortProtocol, ServiceMode, ServicePort, UDP_META};
+use overlay_wire::service::{Health, Instance, PortProtocol, ServiceDefinition, ServiceMode, ServicePort, UDP_META};
 
 mod distance;
 mod versions;
@@ -126,7 +126,7 @@ pub struct CatalogueService {
     /// Its name.
     pub name: Arc<str>,
     /// The newest definition, or one derived from its instances.
-    pub definition: Definition,
+    pub definition: ServiceDefinition,
     /// The author of its definition; `None` if it has only instances.
     pub author: Option<ServiceAuthor>,
     /// Hosts with a conflicting definition that lost, newest first.
@@ -237,7 +237,7 @@ impl Catalogue {
             services.insert(Arc::clone(&service.name), service);
         }
         for (name, members) in members {
-            let service = CatalogueService::new(name, Definition::default(), None, Vec::new(), Some(members));
+            let service = CatalogueService::new(name, ServiceDefinition::default(), None, Vec::new(), Some(members));
             services.insert(Arc::clone(&service.name), service);
         }
         let cooldown = cooldown(&services);
@@ -280,7 +280,7 @@ fn instance_ports(members: &[ServiceMember]) -> BTreeSet<(u16, bool)> {
 impl CatalogueService {
     fn new(
         name: &str,
-        definition: Definition,
+        definition: ServiceDefinition,
         author: Option<ServiceAuthor>,
         rivals: Vec<ServiceAuthor>,
         members: Option<Vec<ServiceMember>>,
@@ -348,7 +348,7 @@ pub(crate) mod tests {
 
     fn with_definition(mut report: HostPublication, at_ms: u64, service: &str, ports: &[&str]) -> HostPublication {
         let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
-        let definition = Some(Definition { ports, ..Definition::default() });
+        let definition = Some(ServiceDefinition { ports, ..ServiceDefinition::default() });
         report.definitions.insert(service.to_owned(), TimedDefinition { at_ms, definition });
         report
     }
@@ -420,7 +420,7 @@ pub(crate) mod tests {
         let mut b = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
         b.presence = HostPresence::Gone;
         for (panic_threshold, usable) in [(0, 1), (25, 1), (26, 3)] {
-            let definition = Some(Definition { panic_threshold, ..Definition::default() });
+            let definition = Some(ServiceDefinition { panic_threshold, ..ServiceDefinition::default() });
             a.definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
             let catalogue = Catalogue::new(&[a.clone(), b.clone()], &ranges(), &Catalogue::default());
             assert_eq!(catalogue.services["web"].usable().count(), usable, "{panic_threshold}");
@@ -435,7 +435,7 @@ pub(crate) mod tests {
         a.instances.push(Instance { weight: 0, ..web("10.42.1.7", Health::Passing) });
         // One of two is healthy.
         for (panic_threshold, usable) in [(50, 1), (51, 2)] {
-            let definition = Some(Definition { panic_threshold, ..Definition::default() });
+            let definition = Some(ServiceDefinition { panic_threshold, ..ServiceDefinition::default() });
             a.definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
             let catalogue = Catalogue::new(std::slice::from_ref(&a), &ranges(), &Catalogue::default());
             assert_eq!(catalogue.services["web"].usable().count(), usable, "{panic_threshold}");

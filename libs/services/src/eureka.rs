@@ -10,7 +10,9 @@ mod details;
 
 use std::collections::BTreeMap;
 
-use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, Span, SpecError, is_service_name};
+use overlay_wire::service::{
+    CheckProbe, CheckSpec, Health, Instance, Registration, SpecError, TimeSpan, is_service_name,
+};
 use serde_json::{Value, json};
 
 use crate::catalogue::{Catalogue, CatalogueService, ServiceMember};
@@ -22,9 +24,9 @@ pub use details::secure_port;
 pub use crate::former_names::eureka::*;
 
 /// The default time allowed between heartbeats.
-const LEASE: Span = Span::from_secs(90);
+const LEASE: TimeSpan = TimeSpan::from_secs(90);
 /// The minimum time between the expiry of an instance's lease and its removal.
-const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
+const MIN_DEREGISTER_AFTER: TimeSpan = TimeSpan::from_secs(60);
 
 /// One instance of one application.
 #[derive(Clone, Copy, Debug)]
@@ -245,14 +247,14 @@ pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Regis
     let id = [text("instanceId"), text("hostName")].into_iter().find(|id| !id.is_empty());
     let id = id.ok_or_else(|| refused("instanceId", "an instance needs one".to_owned()))?.to_owned();
     let lease = number(&instance["leaseInfo"]["durationInSecs"]).filter(|secs| *secs > 0);
-    let lease = lease.map_or(LEASE, |secs| Span::from_secs(u32::try_from(secs).unwrap_or(u32::MAX)));
+    let lease = lease.map_or(LEASE, |secs| TimeSpan::from_secs(u32::try_from(secs).unwrap_or(u32::MAX)));
     let is_up = ["", "UP"].contains(&text("status"));
     let check = CheckSpec {
         id: heartbeat(&id),
         name: "Heartbeat".to_owned(),
         initial: if is_up { Health::Passing } else { Health::Critical },
         deregister_after: lease.max(MIN_DEREGISTER_AFTER),
-        ..CheckSpec::new(Probe::Ttl(lease))
+        ..CheckSpec::new(CheckProbe::Ttl(lease))
     };
     let meta = instance["metadata"].as_object().into_iter().flatten();
     let meta = meta.filter(|(key, _)| is_metadata_key(key));
@@ -310,13 +312,13 @@ mod tests {
         assert_eq!((read.service.as_str(), read.id.as_str(), read.port, read.meta.len()), ("web", "h:web:80", 80, 1));
         assert_eq!(
             (&read.checks[0].probe, read.checks[0].initial),
-            (&Probe::Ttl(Span::from_secs(30)), Health::Passing)
+            (&CheckProbe::Ttl(TimeSpan::from_secs(30)), Health::Passing)
         );
         // An instance that vanished without deregistering is not listed forever.
-        assert_eq!(read.checks[0].deregister_after, Span::from_secs(60));
+        assert_eq!(read.checks[0].deregister_after, TimeSpan::from_secs(60));
         body["instance"]["leaseInfo"]["durationInSecs"] = json!(300);
         let long = registration("WEB", body.to_string().as_bytes()).unwrap();
-        assert_eq!(long.checks[0].deregister_after, Span::from_secs(300));
+        assert_eq!(long.checks[0].deregister_after, TimeSpan::from_secs(300));
         for (app, body, field) in [
             ("A_B", "{}", "app"),
             ("WEB", "[]", "ipAddr"),

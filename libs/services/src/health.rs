@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use overlay_wire::service::{CheckSpec, Health, Probe};
+use overlay_wire::service::{CheckProbe, CheckSpec, Health};
 
 #[doc(hidden)]
 pub use crate::former_names::health::*;
@@ -55,7 +55,7 @@ impl CheckState {
     /// A check without a result.
     #[must_use]
     pub fn new(spec: &CheckSpec, now: Instant) -> Self {
-        let ttl = if let Probe::Ttl(ttl) = spec.probe { Some(ttl.duration()) } else { None };
+        let ttl = if let CheckProbe::Ttl(ttl) = spec.probe { Some(ttl.duration()) } else { None };
         Self {
             fall: spec.fall.max(1),
             rise: spec.rise.max(1),
@@ -199,13 +199,13 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use overlay_wire::service::Span;
+    use overlay_wire::service::TimeSpan;
 
     const SECOND: Duration = Duration::from_secs(1);
 
     fn check(fall: u8, rise: u8) -> (CheckState, Instant) {
         let now = Instant::now();
-        let spec = CheckSpec { fall, rise, ..CheckSpec::new(Probe::Http("http://a/".into())) };
+        let spec = CheckSpec { fall, rise, ..CheckSpec::new(CheckProbe::Http("http://a/".into())) };
         (CheckState::new(&spec, now), now)
     }
 
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn silence_ends_a_check_that_waits_to_be_told_also_over_a_restart() {
-        let spec = CheckSpec::new(Probe::Ttl(Span::from_secs(10)));
+        let spec = CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(10)));
         let start = Instant::now();
         let mut state = CheckState::new(&spec, start);
         assert_eq!(state.handle_result(Health::Passing, "ok".into(), start), HealthChange::Turned(Health::Passing));

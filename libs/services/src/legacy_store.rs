@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use overlay_wire::gossip::services::{Timed, next_definition_time, takes_effect_in};
-use overlay_wire::gossip::sites::{EntryKey, MAX_TEXT_BYTES, Subject, Version};
+use overlay_wire::gossip::services::{TimedVersion, next_definition_time, takes_effect_in};
+use overlay_wire::gossip::sites::{EntryKey, EntryVersion, MAX_TEXT_BYTES, SitesEntryKind};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -16,15 +16,15 @@ pub trait LegacyDefinition<K>: Ord + Clone {
     const MAX_ENTRIES: usize;
 
     /// Whether an entry is well formed.
-    fn is_valid(key: &K, timed: &Timed<Self>) -> bool;
+    fn is_valid(key: &K, timed: &TimedVersion<Self>) -> bool;
 }
 
-impl LegacyDefinition<EntryKey> for Version {
+impl LegacyDefinition<EntryKey> for EntryVersion {
     const MAX_ENTRIES: usize = 16_384;
 
-    fn is_valid((subject, name): &EntryKey, timed: &Timed<Self>) -> bool {
+    fn is_valid((subject, name): &EntryKey, timed: &TimedVersion<Self>) -> bool {
         let fits = timed.definition.as_ref().is_none_or(|version| version.bytes() <= 2 * MAX_TEXT_BYTES);
-        *subject != Subject::Presence && name.len() <= 255 && fits
+        *subject != SitesEntryKind::Presence && name.len() <= 255 && fits
     }
 }
 
@@ -32,7 +32,7 @@ impl LegacyDefinition<EntryKey> for Version {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyEntry<K, V> {
     key: K,
-    timed: Timed<V>,
+    timed: TimedVersion<V>,
     /// Whether it was written on this host.
     is_own: bool,
 }
@@ -56,7 +56,7 @@ impl<K: Ord + Clone, V: LegacyDefinition<K>> LegacyStore<K, V> {
     }
 
     /// Returns the store with these versions. If they are too many, the oldest removals are left out.
-    pub fn from_versions(versions: BTreeMap<K, Timed<V>>, is_own: impl Fn(&K) -> bool) -> Self {
+    pub fn from_versions(versions: BTreeMap<K, TimedVersion<V>>, is_own: impl Fn(&K) -> bool) -> Self {
         let mut saved: Vec<_> =
             versions.into_iter().map(|(key, timed)| LegacyEntry { is_own: is_own(&key), key, timed }).collect();
         saved.sort_by_key(|entry| (entry.timed.definition.is_none(), Reverse(entry.timed.at_ms)));
@@ -89,11 +89,11 @@ impl<K: Ord + Clone, V: LegacyDefinition<K>> LegacyStore<K, V> {
     /// Writes a definition or a removal that is newer than what is known. Returns false if the store is full.
     pub fn write(&mut self, key: K, definition: Option<V>, now_ms: u64) -> bool {
         let at_ms = next_definition_time(self.0.get(&key).map_or(0, |known| known.timed.at_ms), now_ms);
-        self.insert(LegacyEntry { key, timed: Timed { at_ms, definition }, is_own: true })
+        self.insert(LegacyEntry { key, timed: TimedVersion { at_ms, definition }, is_own: true })
     }
 
     /// Merges the definitions of an authorised member, and returns whether anything changed.
-    pub fn merge(&mut self, published: &BTreeMap<K, Timed<V>>, now_ms: u64) -> bool {
+    pub fn merge(&mut self, published: &BTreeMap<K, TimedVersion<V>>, now_ms: u64) -> bool {
         let mut has_changed = false;
         for (key, timed) in published {
             let is_newer = match self.0.get(key) {
@@ -114,13 +114,13 @@ impl<K: Ord + Clone, V: LegacyDefinition<K>> LegacyStore<K, V> {
 
     /// All entries. A few hosts publish these, so that a definition outlives the host where it was written.
     #[must_use]
-    pub fn all(&self) -> BTreeMap<K, Timed<V>> {
+    pub fn all(&self) -> BTreeMap<K, TimedVersion<V>> {
         self.0.values().map(|entry| (entry.key.clone(), entry.timed.clone())).collect()
     }
 
     /// The entries that were written on this host.
     #[must_use]
-    pub fn own(&self) -> BTreeMap<K, Timed<V>> {
+    pub fn own(&self) -> BTreeMap<K, TimedVersion<V>> {
         self.0.values().filter(|entry| entry.is_own).map(|entry| (entry.key.clone(), entry.timed.clone())).collect()
     }
 

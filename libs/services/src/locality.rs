@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_wire::gossip::services::HostZone;
-use overlay_wire::service::{Health, LocalityMode, Nearness};
+use overlay_wire::service::{Health, LocalityLevel, LocalityMode};
 
 use crate::catalogue::{Catalogue, CatalogueService, HostDistance, ServiceMember};
 
@@ -38,15 +38,15 @@ pub fn shares_among<'a>(
     let place = |node: &Arc<str>| catalogue.nodes.get(node).map(|node| node.place.clone()).unwrap_or_default();
     let here = catalogue.nodes.get(own).map(|node| node.place.clone()).unwrap_or_default();
     let furthest = locality.prefer.len();
-    let level_at = |distance: Option<Nearness>| {
+    let level_at = |distance: Option<LocalityLevel>| {
         locality.prefer.iter().position(|near| distance.is_some_and(|distance| distance <= *near)).unwrap_or(furthest)
     };
     let declared = |member: &ServiceMember| level_at(distance(own, &here, &member.node, &place(&member.node)));
     // Round trips replace zones only on a host that has none.
     let level =
         |member: &ServiceMember| match catalogue.distances.get(&member.node).filter(|_| here == HostZone::default()) {
-            Some(HostDistance::Zone) => level_at(Some(Nearness::Zone)),
-            Some(HostDistance::Region) => level_at(Some(Nearness::Region)),
+            Some(HostDistance::Zone) => level_at(Some(LocalityLevel::Zone)),
+            Some(HostDistance::Region) => level_at(Some(LocalityLevel::Region)),
             Some(HostDistance::Relayed) => furthest + 1,
             Some(HostDistance::Far) | None => declared(member),
         };
@@ -84,14 +84,14 @@ pub fn shares_among<'a>(
 }
 
 /// How near a host is; `None`: further than the region.
-pub(crate) fn distance(own: &str, here: &HostZone, node: &str, there: &HostZone) -> Option<Nearness> {
+pub(crate) fn distance(own: &str, here: &HostZone, node: &str, there: &HostZone) -> Option<LocalityLevel> {
     let same = |a: &str, b: &str| !a.is_empty() && a == b;
     if own == node {
-        Some(Nearness::Node)
+        Some(LocalityLevel::Node)
     } else if same(&here.zone, &there.zone) && here.region == there.region {
-        Some(Nearness::Zone)
+        Some(LocalityLevel::Zone)
     } else {
-        same(&here.region, &there.region).then_some(Nearness::Region)
+        same(&here.region, &there.region).then_some(LocalityLevel::Region)
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use crate::catalogue::HostPublication;
     use crate::catalogue::tests::{instance, report};
     use overlay_wire::gossip::services::TimedDefinition;
-    use overlay_wire::service::{Definition, Locality};
+    use overlay_wire::service::{LocalityPolicy, ServiceDefinition};
 
     /// A host in a zone of region `r` with the given numbers of healthy and sick instances.
     fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> HostPublication {
@@ -114,9 +114,9 @@ mod tests {
     }
 
     fn spread(mode: LocalityMode, mut reports: Vec<HostPublication>) -> Vec<(String, f64)> {
-        let prefer = vec![Nearness::Node, Nearness::Zone];
-        let locality = Locality { mode, prefer, ..Locality::default() };
-        let definition = Some(Definition { locality, ..Definition::default() });
+        let prefer = vec![LocalityLevel::Node, LocalityLevel::Zone];
+        let locality = LocalityPolicy { mode, prefer, ..LocalityPolicy::default() };
+        let definition = Some(ServiceDefinition { locality, ..ServiceDefinition::default() });
         reports[0].definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
         let catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
         let found = shares(&catalogue.services["web"], &catalogue, "a");
@@ -151,8 +151,10 @@ mod tests {
             let mut reports = vec![host("a", "", own_instances, 0), host("b", "", 1, 0), host("c", "", 1, 0)];
             reports.iter_mut().for_each(|report| report.place = HostZone::default());
             reports[0].place.zone = zone.to_owned();
-            let definition =
-                Some(Definition { locality: Locality { mode, ..Locality::default() }, ..Definition::default() });
+            let definition = Some(ServiceDefinition {
+                locality: LocalityPolicy { mode, ..LocalityPolicy::default() },
+                ..ServiceDefinition::default()
+            });
             reports[0].definitions.insert("web".to_owned(), TimedDefinition { at_ms: 1, definition });
             let mut catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
             catalogue.distances = [("b".into(), HostDistance::Relayed), ("c".into(), HostDistance::Region)].into();

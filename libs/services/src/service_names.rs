@@ -253,7 +253,7 @@ mod tests {
     use super::*;
     use crate::catalogue::tests::{instance, report};
     use overlay_wire::gossip::services::TimedDefinition;
-    use overlay_wire::service::{Definition, Health, ServiceMode};
+    use overlay_wire::service::{Health, ServiceDefinition, ServiceMode};
 
     pub(crate) fn names() -> ServiceNames {
         let mut a = report("h1", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
@@ -264,7 +264,10 @@ mod tests {
         a.instances.push(instance("db", "fd42::5", 5432, Health::Passing));
         let define = |ports: &[&str], mode| {
             let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
-            TimedDefinition { at_ms: 1, definition: Some(Definition { ports, mode, ..Definition::default() }) }
+            TimedDefinition {
+                at_ms: 1,
+                definition: Some(ServiceDefinition { ports, mode, ..ServiceDefinition::default() }),
+            }
         };
         a.definitions.insert("web".into(), define(&["http=80:8080"], ServiceMode::Vip));
         a.instances.push(instance("six", "fd42::6", 80, Health::Critical));

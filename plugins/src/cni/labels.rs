@@ -6,7 +6,7 @@
 //! create pods in one namespace could claim to be in another. A label that the rule language cannot express is skipped
 //! if the engine chose it, and rejected if a person wrote it.
 
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES, check_labels};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 use overlay_wire::policy::is_label;
@@ -28,8 +28,8 @@ const ENGINE: &str = "K8S_";
 const ANNOTATION: &str = "overlay/labels";
 
 /// The labels of a container, and the reasons why some of the engine's are not among them.
-pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(Labels, Vec<String>), CniError> {
-    let (mut labels, mut left_out) = (Labels::new(), Vec::new());
+pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(LabelSet, Vec<String>), CniError> {
+    let (mut labels, mut left_out) = (LabelSet::new(), Vec::new());
     for (key, value) in config.labels.iter().flatten() {
         labels.insert(key.clone(), label_value("labels", key, value)?);
     }
@@ -59,7 +59,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result
 ///
 /// # Errors
 /// When there is no room for it.
-fn offer(labels: &mut Labels, key: &str, value: &str) -> Result<(), String> {
+fn offer(labels: &mut LabelSet, key: &str, value: &str) -> Result<(), String> {
     if !is_label(key) || !is_label(value) {
         return Ok(());
     }

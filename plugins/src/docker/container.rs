@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use serde_json::Value;
 
 use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
@@ -88,7 +88,7 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
 pub(super) fn check_parsing(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().and_then(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
-        let _ = for_rules(&Labels::new(), &labels);
+        let _ = for_rules(&LabelSet::new(), &labels);
         let _ = service_labels::read(&service_labels::select(&labels), IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
     }
 }

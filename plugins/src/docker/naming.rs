@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ControlError;
 use overlay_control::api::{EndpointServices, EngineKind, OmittedPart};
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::names::is_domain_name;
 
 use super::dockerd::{DockerContainer, DockerNetwork};
@@ -261,7 +261,7 @@ impl PluginState {
 /// The labels of an endpoint that rules can match, and what is missing from them.
 #[derive(Debug)]
 pub(super) struct RuleLabels {
-    pub(super) labels: Labels,
+    pub(super) labels: LabelSet,
     pub(super) omission: OmittedPart,
     reasons: Vec<String>,
 }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, OmittedPart};
 use overlay_control::{Code, ControlError};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
@@ -102,9 +102,9 @@ pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBindi
 }
 
 /// The labels that an endpoint's options give it.
-fn labels(options: &Map<String, Value>) -> Result<Labels, CallRefusal> {
+fn labels(options: &Map<String, Value>) -> Result<LabelSet, CallRefusal> {
     let given = options.iter().filter_map(|(key, value)| Some((key.strip_prefix(container_labels::OPTION)?, value)));
-    let labels: Labels =
+    let labels: LabelSet =
         given.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
     check_labels(&labels).map_err(|why| CallRefusal::new(format!("overlayd: {why}")))?;
     Ok(labels)
@@ -483,7 +483,7 @@ mod tests {
     fn options_of_an_endpoint_give_it_labels() {
         let read = |value: Value| labels(value.as_object().unwrap());
         let given = json!({ "overlay.label.role": "web", "overlay.label.a/b": "1", "com.docker.x": {}, "role": "no" });
-        let expected = Labels::from([("a/b".into(), "1".into()), ("role".into(), "web".into())]);
+        let expected = LabelSet::from([("a/b".into(), "1".into()), ("role".into(), "web".into())]);
         assert_eq!(read(given).unwrap(), expected);
         for bad in
             [json!({ "overlay.label.role": "we b" }), json!({ "overlay.label.": "x" }), json!({ "overlay.label.r": 7 })]

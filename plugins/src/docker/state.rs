@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::{DockerContainer, ImageLabels};
@@ -176,7 +176,7 @@ pub(super) struct EndpointRecord {
     pub(super) serves: bool,
     /// The labels that the driver's options give it.
     #[serde(default)]
-    pub(super) labels: Labels,
+    pub(super) labels: LabelSet,
     /// Its container, once dockerd has reported it and the daemon has its labels.
     #[serde(default)]
     pub(super) container: Option<String>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_control::api::NetworkInfo;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 use serde_json::Value;
@@ -38,7 +38,7 @@ pub(super) struct DriverOptions {
 /// Labels and services that are given as options, of a network or of one container in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DeclaredOptions {
-    pub(super) labels: Labels,
+    pub(super) labels: LabelSet,
     pub(super) services: BTreeMap<String, String>,
 }
 

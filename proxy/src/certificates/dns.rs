@@ -25,7 +25,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use instant_acme::ExternalAccountKey;
 use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -119,7 +119,7 @@ impl DnsSolver {
         if let Some(delay) = settings.dns_delay {
             sleep(delay.duration()).await;
         } else {
-            let timeout = settings.dns_timeout.map(Span::duration).or(provider.propagation_timeout);
+            let timeout = settings.dns_timeout.map(TimeSpan::duration).or(provider.propagation_timeout);
             propagation::wait(&location, &record.value(), timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
             if matches!(provider.api, ProviderApi::Cloudflare(_)) {
                 sleep(ANYCAST_DELAY).await;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use overlay_control::api::{MESH_NEEDED_FILE, MeshTables, MeshUpdate, call};
-use overlay_wire::mesh::{PROXY_PORT, Side};
+use overlay_wire::mesh::{MeshSide, PROXY_PORT};
 use tokio::sync::{mpsc, watch};
 
 use super::connection::ControlConnection;
@@ -171,7 +171,7 @@ fn look_up_tickets(mut connection: ControlConnection, mut lookups: mpsc::Unbound
 pub(crate) fn own_addresses() -> Vec<IpAddr> {
     let source = |any: IpAddr| {
         let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((Side::Client.ticket(any, 1), PROXY_PORT)).ok()?;
+        socket.connect((MeshSide::Client.ticket(any, 1), PROXY_PORT)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
     [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into_iter().filter_map(source).collect()

@@ -15,7 +15,7 @@ use overlay_control::frame::{
     self, ControlReply, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame,
 };
 use overlay_control::{ApiError, Call as _, Code, Request, Response};
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -240,7 +240,7 @@ async fn new_filter_or_reconnect_outdates_the_checks_of_tickets() {
 
     let tickets = &proxy.shared.tickets;
     answer_lookups(tickets, &["10.0.0.1", "10.0.0.1"]);
-    let ticket = tickets.get(Side::Server.ticket(Ipv4Addr::UNSPECIFIED.into(), 1), 0).unwrap();
+    let ticket = tickets.get(MeshSide::Server.ticket(Ipv4Addr::UNSPECIFIED.into(), 1), 0).unwrap();
     tickets.ask(&ticket).await.unwrap();
 
     queue_filter(1);

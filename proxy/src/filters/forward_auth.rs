@@ -9,7 +9,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use overlay_routes::rule::{ForwardAuth, SignIn};
 use overlay_routes::{Reason, Rule, forwarded};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use tokio::time::{Instant, timeout};
 
 use super::refusal::AuthRefusal;
@@ -18,7 +18,7 @@ use crate::tables::CompiledBackend;
 use crate::upstream::{AttemptSummary, DownloadBody, Downstream, RequestContent, UpstreamCall};
 
 /// The settings of the subrequest.
-static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(Span::from_secs(10)), ..Rule::default() });
+static RULE: LazyLock<Rule> = LazyLock::new(|| Rule { timeout: Some(TimeSpan::from_secs(10)), ..Rule::default() });
 /// The most bytes of an approval's body that are read to keep its connection.
 const MAX_DRAIN_BYTES: usize = 16 * 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);

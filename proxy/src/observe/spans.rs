@@ -139,7 +139,7 @@ fn span(ids: SpanIds, line: &RequestLine) -> Value {
         "spanId": format!("{:016x}", ids.own),
         "parentSpanId": ids.parent.map(|parent| format!("{parent:016x}")).unwrap_or_default(),
         "name": format!("{} {}", line.method, line.site.as_deref().unwrap_or_default()).trim_end(),
-        "kind": if line.side == Some(overlay_wire::mesh::Side::Client) { 3 } else { 2 },
+        "kind": if line.side == Some(overlay_wire::mesh::MeshSide::Client) { 3 } else { 2 },
         "startTimeUnixNano": start_ns.to_string(),
         "endTimeUnixNano": (start_ns + u128::from(line.duration_us) * 1000).to_string(),
         "attributes": attributes,

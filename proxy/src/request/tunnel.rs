@@ -12,7 +12,7 @@ use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use overlay_routes::rule::UpstreamProtocol;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -76,7 +76,7 @@ pub(super) fn open(
         } else {
             None
         },
-        drain_timeout: route.rule().drain_timeout.map(Span::duration),
+        drain_timeout: route.rule().drain_timeout.map(TimeSpan::duration),
         idle_timeout,
         half_closed_timeout: if is_public_websocket { HALF_CLOSED_TIMEOUT } else { idle_timeout },
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use overlay_control::api::TicketInfo;
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use tokio::time::timeout;
 
 use super::OPENING_TIMEOUT;
@@ -26,7 +26,7 @@ const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) async fn open(mut opening: OpeningConnection) -> Result<()> {
     let Some(ticket) = timeout(OPENING_TIMEOUT, redeem_ticket(&mut opening)).await? else { return Ok(()) };
-    if ticket.side == Side::Client {
+    if ticket.side == MeshSide::Client {
         wait_for_service(opening.shared, opening.addresses.server).await;
     }
 

@@ -10,7 +10,7 @@ use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, Pr
 use overlay_routes::backend_url::is_url;
 use overlay_routes::names::HostNameMap;
 use overlay_routes::{ProxyDefinition, ValidationError, placeholder};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 
 use super::devices::DeviceTable;
 use super::site::CompiledSite;
@@ -92,7 +92,7 @@ impl TablesCompiler {
     /// The pools are filled before the tables are returned, so a new site never lacks its instances.
     pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &ActiveTables, now_ms: u64) -> ActiveTables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
-        let settings = ProxyDefinition::parse(placeholder::original(Subject::Proxy, &text).unwrap_or(&text));
+        let settings = ProxyDefinition::parse(placeholder::original(SitesEntryKind::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not active here";
         self.refused_settings =
             settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE));

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::ListedClients;
 use overlay_routes::Reason;
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 
 use super::site::RulePlan;
 
@@ -66,10 +66,10 @@ impl VisitorTable {
     }
 
     /// Whether a list has a client. No range has a device, and no forwarded address makes a client a device or a container.
-    pub(super) fn has(&self, list: &[Visitor], client: &SiteClient, is_device: bool) -> bool {
+    pub(super) fn has(&self, list: &[VisitorEntry], client: &SiteClient, is_device: bool) -> bool {
         list.iter().any(|visitor| match (visitor, client.origin) {
-            (Visitor::Range(_), ClientOrigin::Unknown) => true,
-            (Visitor::Range(range), _) => !is_device && range.contains(client.address()),
+            (VisitorEntry::Range(_), ClientOrigin::Unknown) => true,
+            (VisitorEntry::Range(range), _) => !is_device && range.contains(client.address()),
             (named, ClientOrigin::Peer) => {
                 self.clients.members.get(named).is_some_and(|all| all.contains(&client.peer))
             }

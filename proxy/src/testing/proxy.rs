@@ -11,7 +11,7 @@ use overlay_control::api::{
 use overlay_routes::file::parse_table;
 use overlay_routes::mesh::ServiceRules;
 use overlay_routes::rewrite::Scheme;
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use overlay_wire::policy::RequestCheck;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -140,7 +140,7 @@ impl Proxy {
                 self.connect_to(ListenerKind::Site { scheme: Scheme::Http, network: ClientNetwork::Host }, client)
             }
             Kind::Gateway => self.connect_to(ListenerKind::Gateway { port: CALLED.port() }, client),
-            Kind::Mesh => self.connect_by_ticket(Side::Client, client, CALLED, Vec::new()),
+            Kind::Mesh => self.connect_by_ticket(MeshSide::Client, client, CALLED, Vec::new()),
         }
     }
 
@@ -154,7 +154,7 @@ impl Proxy {
     /// Connects to the mesh as the packet path does: from a ticket whose ports lead on to the instances.
     pub(crate) fn connect_by_ticket(
         &self,
-        side: Side,
+        side: MeshSide,
         client: &str,
         called: SocketAddr,
         checks: Vec<RequestCheck>,

@@ -1,7 +1,7 @@
 //! The modes of the proxy, and the versions of HTTP on its two sides.
 
-use overlay_wire::mesh::Side;
-use overlay_wire::policy::{Action, RequestCheck};
+use overlay_wire::mesh::MeshSide;
+use overlay_wire::policy::{FilterAction, RequestCheck};
 
 use crate::testing::{Backend, CLIENT, Kind, Proxy, Wire, serve};
 
@@ -69,10 +69,10 @@ impl TestDeployment {
 
         let check = RequestCheck {
             by: "rule 1".to_owned(),
-            action: Action::Deny,
+            action: FilterAction::Deny,
             requests: Some("DELETE /admin".parse().unwrap()),
             is_audited: true,
         };
-        self.proxy.connect_by_ticket(Side::Server, CLIENT, self.backend.address, vec![check])
+        self.proxy.connect_by_ticket(MeshSide::Server, CLIENT, self.backend.address, vec![check])
     }
 }

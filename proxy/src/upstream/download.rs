@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use overlay_routes::Rule;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -62,7 +62,7 @@ impl DownloadBody {
             upload,
             requester: requester.cloned(),
             idle_timeout: rule.idle_timeout(),
-            drain_timeout: rule.drain_timeout.map(Span::duration),
+            drain_timeout: rule.drain_timeout.map(TimeSpan::duration),
             drain_limits: None,
             silence_timer: None,
         })

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_wire::definition::{Author, Branch, Content, Key, Kind, TrialId, Version, VersionId};
+use overlay_wire::definition::{
+    Content, DefinitionId, DefinitionKind, DefinitionVersion, TrialId, VersionAuthor, VersionBranch, VersionId,
+};
 use overlay_wire::gossip::services::next_definition_time;
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng as _};
@@ -22,7 +24,7 @@ pub enum DefinitionEdit {
     /// Replaces or removes a definition.
     Write {
         /// The definition.
-        key: Key,
+        key: DefinitionId,
         /// The version that the change was made from; `None` if the key had none.
         base: Option<VersionId>,
         /// The new text, and its trial.
@@ -31,14 +33,14 @@ pub enum DefinitionEdit {
     /// Accepts the loss of an overwritten version.
     Dismiss {
         /// The definition.
-        key: Key,
+        key: DefinitionId,
         /// The overwritten version.
         version: VersionId,
     },
     /// Ends one trial of a definition. Later trials of it run on.
     EndTrial {
         /// The definition.
-        key: Key,
+        key: DefinitionId,
         /// The version on trial.
         version: VersionId,
         /// The outcome.
@@ -60,7 +62,7 @@ pub enum TrialVerdict {
 impl DefinitionEdit {
     /// Returns the definition that it concerns.
     #[must_use]
-    pub fn key(&self) -> &Key {
+    pub fn key(&self) -> &DefinitionId {
         match self {
             Self::Write { key, .. } | Self::Dismiss { key, .. } | Self::EndTrial { key, .. } => key,
         }
@@ -81,13 +83,13 @@ impl DefinitionEdit {
 pub enum EditError {
     /// This host lacks the right for that kind.
     #[error("this host may not change {0}")]
-    NoRight(Key),
+    NoRight(DefinitionId),
     /// The edit was made from another version than the active one.
     #[error("{0} was changed in the meantime")]
-    Stale(Key),
+    Stale(DefinitionId),
     /// The name or the text is beyond its limit.
     #[error("{0} is too large")]
-    TooLarge(Key),
+    TooLarge(DefinitionId),
     /// The store is full.
     #[error("all definitions together may take {} MiB", max_bytes >> 20)]
     Full {
@@ -101,7 +103,7 @@ impl Definitions {
     ///
     /// # Errors
     /// When the store would refuse an edit.
-    pub fn after(&self, edits: Vec<DefinitionEdit>, author: &Author, now_ms: u64) -> Result<Self, EditError> {
+    pub fn after(&self, edits: Vec<DefinitionEdit>, author: &VersionAuthor, now_ms: u64) -> Result<Self, EditError> {
         let mut rng = ChaCha20Rng::seed_from_u64(now_ms);
         let mut after = self.clone();
 
@@ -118,7 +120,7 @@ impl Definitions {
 /// Turns edits into versions, and remembers the branches that this run may continue.
 #[derive(Debug, Default)]
 pub(crate) struct DefinitionEditor {
-    open_branches: BTreeMap<Key, Branch>,
+    open_branches: BTreeMap<DefinitionId, VersionBranch>,
 }
 
 impl DefinitionEditor {
@@ -127,10 +129,10 @@ impl DefinitionEditor {
         &mut self,
         edits: Vec<DefinitionEdit>,
         known: &Definitions,
-        author: &Author,
+        author: &VersionAuthor,
         now_ms: u64,
         rng: &mut impl RngCore,
-    ) -> Result<Vec<Version>, EditError> {
+    ) -> Result<Vec<DefinitionVersion>, EditError> {
         let trial = TrialId(rng.next_u32().max(1));
         let mut versions = Vec::new();
 
@@ -148,12 +150,14 @@ impl DefinitionEditor {
         Ok(versions)
     }
 
-    fn next_step(&mut self, version: &Version, rng: &mut impl RngCore) -> Branch {
+    fn next_step(&mut self, version: &DefinitionVersion, rng: &mut impl RngCore) -> VersionBranch {
         // The dismissal of a trial must go on naming its base, which a further step on the base's branch would erase.
         let stands_for_base = has_trial(&version.key, &version.content);
         let branch = match self.open_branches.get(&version.key).filter(|_| !stands_for_base) {
-            Some(last) if version.history.contains(last) => Branch { length: last.length.saturating_add(1), ..*last },
-            _ => Branch { id: rng.next_u64(), length: 1 },
+            Some(last) if version.history.contains(last) => {
+                VersionBranch { length: last.length.saturating_add(1), ..*last }
+            }
+            _ => VersionBranch { id: rng.next_u64(), length: 1 },
         };
 
         if self.open_branches.len() >= MAX_OPEN_BRANCHES {
@@ -166,18 +170,18 @@ impl DefinitionEditor {
 
 /// A version whose history still lacks its own branch.
 struct DraftVersion {
-    version: Version,
+    version: DefinitionVersion,
     /// The rank at which it counts in the end, unless that is its own.
     marked_rank: Option<u64>,
     /// Its own branch, unless it takes a step on its author's.
-    trial_branch: Option<Branch>,
+    trial_branch: Option<VersionBranch>,
 }
 
 impl DraftVersion {
     fn new(
         edit: DefinitionEdit,
         known: &Definitions,
-        author: &Author,
+        author: &VersionAuthor,
         trial: TrialId,
         now_ms: u64,
     ) -> Result<Self, EditError> {
@@ -215,7 +219,11 @@ impl DraftVersion {
     /// Replaces one version and all those behind it, except those that stay lost.
     ///
     /// If others are ahead of that version, this one takes its place behind them.
-    fn lasting(mut version: Version, replaced: Option<(&VersionRegister, &DefinitionEntry)>, now_ms: u64) -> Self {
+    fn lasting(
+        mut version: DefinitionVersion,
+        replaced: Option<(&VersionRegister, &DefinitionEntry)>,
+        now_ms: u64,
+    ) -> Self {
         let Some((register, replaced)) = replaced else {
             return Self { version, marked_rank: None, trial_branch: None };
         };
@@ -237,7 +245,7 @@ impl DraftVersion {
     }
 
     /// Begins a trial on the base of the active version. Other trials on that base run on beneath it.
-    fn trial(mut version: Version, register: Option<&VersionRegister>, id: TrialId, now_ms: u64) -> Self {
+    fn trial(mut version: DefinitionVersion, register: Option<&VersionRegister>, id: TrialId, now_ms: u64) -> Self {
         let trial_branch = Some(TrialStage::Running.branch(id));
         let Some(register) = register else { return Self { version, marked_rank: Some(0), trial_branch } };
         let current = register.current();
@@ -259,7 +267,7 @@ impl DraftVersion {
     }
 
     /// Replaces a trial by a version that stands for the same base.
-    fn rollback(mut version: Version, tried: &DefinitionEntry) -> Self {
+    fn rollback(mut version: DefinitionVersion, tried: &DefinitionEntry) -> Self {
         include(&mut version, tried, TrialStage::TakenBack);
         mark_text(&mut version, tried);
         let trial_branch = tried.trial_name().map(|id| TrialStage::TakenBack.branch(id));
@@ -267,27 +275,33 @@ impl DraftVersion {
     }
 
     fn dismissal(lost: &DefinitionEntry) -> Self {
-        let mut version = Version { is_dismissed: true, history: Vec::new(), ..lost.version().clone() };
+        let mut version = DefinitionVersion { is_dismissed: true, history: Vec::new(), ..lost.version().clone() };
         include(&mut version, lost, TrialStage::TakenBack);
         Self { version, marked_rank: lost.has_rank_mark().then(|| lost.lasting_rank()), trial_branch: None }
     }
 }
 
 /// Returns a version without a history that outranks all versions of its key.
-fn successor(key: Key, content: Content, register: Option<&VersionRegister>, author: Author, now_ms: u64) -> Version {
+fn successor(
+    key: DefinitionId,
+    content: Content,
+    register: Option<&VersionRegister>,
+    author: VersionAuthor,
+    now_ms: u64,
+) -> DefinitionVersion {
     let newest = register.map(VersionRegister::newest);
     let at_ms = next_definition_time(newest.map_or(0, |entry| entry.plain_timestamp(u64::MAX)), now_ms);
     let next_rank = newest.map_or(0, |entry| entry.version().rank).saturating_add(1);
-    let rank = if key.kind == Kind::POLICY { next_rank } else { next_rank.max(at_ms) };
+    let rank = if key.kind == DefinitionKind::POLICY { next_rank } else { next_rank.max(at_ms) };
 
-    Version { key, rank, content, history: Vec::new(), imported_rank: 0, is_dismissed: false, at_ms, author }
+    DefinitionVersion { key, rank, content, history: Vec::new(), imported_rank: 0, is_dismissed: false, at_ms, author }
 }
 
 /// Adds a parent's history to a version's. If the parent is a trial, that gets the `stage`.
 ///
 /// The parent's own branches come last, where they are safe from being forgotten, and where a trial's base is looked for.
-fn include(version: &mut Version, parent: &DefinitionEntry, stage: TrialStage) {
-    let Version { history: inherited, imported_rank, .. } = parent.version();
+fn include(version: &mut DefinitionVersion, parent: &DefinitionEntry, stage: TrialStage) {
+    let DefinitionVersion { history: inherited, imported_rank, .. } = parent.version();
     version.imported_rank = version.imported_rank.max(*imported_rank);
 
     history::inherit(&mut version.history, inherited.iter().copied().chain(parent.lasting_branch()));
@@ -295,7 +309,7 @@ fn include(version: &mut Version, parent: &DefinitionEntry, stage: TrialStage) {
 }
 
 /// Gives a version of the policy the text mark of the base for which `parent` stands.
-fn mark_text(version: &mut Version, parent: &DefinitionEntry) {
+fn mark_text(version: &mut DefinitionVersion, parent: &DefinitionEntry) {
     let (first_bytes, _) = parent.tie_breaker(u64::MAX);
-    version.history.extend((first_bytes != 0).then_some(Branch { id: first_bytes, length: 0 }));
+    version.history.extend((first_bytes != 0).then_some(VersionBranch { id: first_bytes, length: 0 }));
 }

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use blake2::{Blake2s256, Digest as _};
 use overlay_wire::codec::DecodeError;
-use overlay_wire::definition::{Branch, Content, Key, Kind, Signature, Trial, TrialId, Version, VersionId};
+use overlay_wire::definition::{
+    Content, DefinitionId, DefinitionKind, DefinitionVersion, EntryTrial, TrialId, VersionBranch, VersionId,
+    VersionSignature,
+};
 use overlay_wire::membership::PolicyDocument;
 
 use super::history::{self, TrialStage};
@@ -22,8 +25,8 @@ const OVERHEAD_BYTES: usize = 512;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DefinitionEntry {
     id: VersionId,
-    version: Version,
-    signature: Option<Signature>,
+    version: DefinitionVersion,
+    signature: Option<VersionSignature>,
     trial: Option<TrialTimes>,
 }
 
@@ -42,8 +45,8 @@ pub(crate) struct TrialTimes {
 pub(crate) const LAPSED: u64 = 0;
 
 /// Returns the start that a content states for its trial, if it does, and the end. The policy has its trial inside its document.
-fn stated_trial(key: &Key, content: &Content) -> Option<(Option<u64>, u64)> {
-    if key.kind != Kind::POLICY {
+fn stated_trial(key: &DefinitionId, content: &Content) -> Option<(Option<u64>, u64)> {
+    if key.kind != DefinitionKind::POLICY {
         return content.trial.as_ref().map(|trial| (None, trial.until_ms));
     }
 
@@ -55,14 +58,14 @@ fn stated_trial(key: &Key, content: &Content) -> Option<(Option<u64>, u64)> {
 
 /// Whether a content puts its definition on trial.
 #[must_use]
-pub fn has_trial(key: &Key, content: &Content) -> bool {
+pub fn has_trial(key: &DefinitionId, content: &Content) -> bool {
     stated_trial(key, content).is_some()
 }
 
 impl DefinitionEntry {
     /// Creates an entry. The signature is not verified.
     #[must_use]
-    pub fn new(version: Version, signature: Option<Signature>) -> Self {
+    pub fn new(version: DefinitionVersion, signature: Option<VersionSignature>) -> Self {
         let key_hash = Blake2s256::new().chain_update([version.key.kind.0]).chain_update(&version.key.name).finalize();
         let hash = Blake2s256::new().chain_update(b"overlay version id v1\0").chain_update(version.identifying_bytes());
 
@@ -88,19 +91,19 @@ impl DefinitionEntry {
 
     /// Returns the version.
     #[must_use]
-    pub fn version(&self) -> &Version {
+    pub fn version(&self) -> &DefinitionVersion {
         &self.version
     }
 
     /// Returns the definition's kind and name.
     #[must_use]
-    pub fn key(&self) -> &Key {
+    pub fn key(&self) -> &DefinitionId {
         &self.version.key
     }
 
     /// Returns the signature. An imported version has none until a host with the right endorses it.
     #[must_use]
-    pub fn signature(&self) -> Option<&Signature> {
+    pub fn signature(&self) -> Option<&VersionSignature> {
         self.signature.as_ref()
     }
 
@@ -127,7 +130,7 @@ impl DefinitionEntry {
 
     /// Returns its content's trial, while that is running.
     #[must_use]
-    pub fn trial_at(&self, now_ms: u64) -> Option<&Trial> {
+    pub fn trial_at(&self, now_ms: u64) -> Option<&EntryTrial> {
         self.trial_end_ms(now_ms).and(self.version.content.trial.as_ref())
     }
 
@@ -180,7 +183,7 @@ impl DefinitionEntry {
     /// That is the base's for a trial or a rollback, and the trial's for a confirmation that had to stay behind another version.
     #[must_use]
     pub fn lasting_rank(&self) -> u64 {
-        let Version { history, rank, imported_rank, .. } = &self.version;
+        let DefinitionVersion { history, rank, imported_rank, .. } = &self.version;
         match history::marked_rank(history) {
             Some(marked) => marked.min(*rank),
             None if self.lasting_branch().is_none() => *imported_rank,
@@ -197,7 +200,7 @@ impl DefinitionEntry {
         if is_taken_back && !self.has_rank_mark() {
             // The trial of an older release counts at its own rank, and must not win there.
             (0, None)
-        } else if self.key().kind != Kind::POLICY {
+        } else if self.key().kind != DefinitionKind::POLICY {
             (0, self.text_at(now_ms))
         } else if is_taken_back {
             (history::marked_text(&self.version.history).unwrap_or(0), None)
@@ -217,19 +220,19 @@ impl DefinitionEntry {
     }
 
     /// Returns its own branch, if that is a trial's.
-    pub(super) fn trial_branch(&self) -> Option<Branch> {
+    pub(super) fn trial_branch(&self) -> Option<VersionBranch> {
         self.version.history.last().copied().filter(|own| TrialStage::of(*own).is_some())
     }
 
     /// Returns the branches of the trials beneath which it confirms another. They stand just before its rank mark.
-    pub(super) fn covering_trials(&self) -> impl Iterator<Item = Branch> {
+    pub(super) fn covering_trials(&self) -> impl Iterator<Item = VersionBranch> {
         let is_beneath = self.has_rank_mark() && !self.is_provisional();
         let last_first = self.version.history.iter().copied().rev().skip(2);
         last_first.take_while(move |branch| is_beneath && TrialStage::of(*branch) == Some(TrialStage::Running))
     }
 
     /// Returns the step of the lasting change that it is, or that is its base. An absent or imported base has none.
-    pub(super) fn lasting_branch(&self) -> Option<Branch> {
+    pub(super) fn lasting_branch(&self) -> Option<VersionBranch> {
         let (own, earlier) = self.version.history.split_last()?;
         if !self.is_provisional() {
             return Some(*own);
@@ -237,7 +240,7 @@ impl DefinitionEntry {
 
         // On older releases, a trial takes a step on its author's branch.
         if !self.has_rank_mark() && own.length > 1 {
-            return Some(Branch { length: own.length - 1, ..*own });
+            return Some(VersionBranch { length: own.length - 1, ..*own });
         }
         earlier.iter().copied().rfind(|branch| history::is_lasting(*branch))
     }
@@ -295,7 +298,7 @@ impl DefinitionEntry {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (version, signature) = Version::decode(bytes)?;
+        let (version, signature) = DefinitionVersion::decode(bytes)?;
         Ok(Self::new(version, signature))
     }
 }

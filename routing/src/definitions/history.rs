@@ -7,7 +7,7 @@
 //!
 //! Releases before 0.6.0 pass all of them on like any other branch.
 
-use overlay_wire::definition::{Branch, MAX_BRANCHES, TrialId};
+use overlay_wire::definition::{MAX_BRANCHES, TrialId, VersionBranch};
 
 /// A full history gives up the branches of trials first, down to this number.
 const KEPT_TRIALS: usize = 16;
@@ -25,12 +25,12 @@ pub enum TrialStage {
 
 impl TrialStage {
     /// Returns the stage that a trial branch states.
-    pub(crate) fn of(branch: Branch) -> Option<Self> {
+    pub(crate) fn of(branch: VersionBranch) -> Option<Self> {
         [Self::Running, Self::TakenBack, Self::Kept].into_iter().find(|stage| stage.length() == branch.length)
     }
 
-    pub(super) fn branch(self, id: TrialId) -> Branch {
-        Branch { id: id.0.into(), length: self.length() }
+    pub(super) fn branch(self, id: TrialId) -> VersionBranch {
+        VersionBranch { id: id.0.into(), length: self.length() }
     }
 
     /// No ordinary branch gets this long.
@@ -40,33 +40,33 @@ impl TrialStage {
 }
 
 /// Whether a branch counts lasting changes.
-pub(super) fn is_lasting(branch: Branch) -> bool {
+pub(super) fn is_lasting(branch: VersionBranch) -> bool {
     branch.length > 0 && TrialStage::of(branch).is_none()
 }
 
 /// Whether a history has come as far on a branch.
-pub(super) fn includes(history: &[Branch], branch: Branch) -> bool {
+pub(super) fn includes(history: &[VersionBranch], branch: VersionBranch) -> bool {
     history.iter().any(|known| known.id == branch.id && known.length >= branch.length)
 }
 
 /// Returns the rank that a history's mark states.
-pub(super) fn marked_rank(history: &[Branch]) -> Option<u64> {
+pub(super) fn marked_rank(history: &[VersionBranch]) -> Option<u64> {
     match history {
-        [.., Branch { id, length: 0 }, _] => Some(*id),
+        [.., VersionBranch { id, length: 0 }, _] => Some(*id),
         _ => None,
     }
 }
 
 /// Returns the bytes that a history's text mark states.
-pub(super) fn marked_text(history: &[Branch]) -> Option<u64> {
+pub(super) fn marked_text(history: &[VersionBranch]) -> Option<u64> {
     match history {
-        [.., Branch { id, length: 0 }, Branch { length: 0, .. }, _] => Some(*id),
+        [.., VersionBranch { id, length: 0 }, VersionBranch { length: 0, .. }, _] => Some(*id),
         _ => None,
     }
 }
 
 /// Moves branches to the end of a history, each with the greater of its two lengths. Marks are not inherited.
-pub(super) fn inherit(history: &mut Vec<Branch>, branches: impl IntoIterator<Item = Branch>) {
+pub(super) fn inherit(history: &mut Vec<VersionBranch>, branches: impl IntoIterator<Item = VersionBranch>) {
     for mut branch in branches.into_iter().filter(|branch| branch.length > 0) {
         if let Some(index) = history.iter().position(|known| known.id == branch.id) {
             branch.length = branch.length.max(history.remove(index).length);
@@ -76,9 +76,9 @@ pub(super) fn inherit(history: &mut Vec<Branch>, branches: impl IntoIterator<Ite
 }
 
 /// Completes a history with its version's own branch, and forgets the branches that do not fit.
-pub(super) fn finish(history: &mut Vec<Branch>, marked_rank: Option<u64>, own: Branch) {
+pub(super) fn finish(history: &mut Vec<VersionBranch>, marked_rank: Option<u64>, own: VersionBranch) {
     history.retain(|known| known.id != own.id);
-    history.extend(marked_rank.map(|id| Branch { id, length: 0 }));
+    history.extend(marked_rank.map(|id| VersionBranch { id, length: 0 }));
     history.push(own);
 
     // A forgotten trial that returns has lapsed, and is void. A version from another forgotten branch is reported as lost, which errs

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::definition::{Author, Content, Key, Kind, Version};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, DefinitionVersion, VersionAuthor};
 use overlay_wire::gossip::services::takes_effect_in;
 
 use super::Definitions;
@@ -12,26 +12,26 @@ use super::entry::DefinitionEntry;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedVersion {
     /// The definition.
-    pub key: Key,
+    pub key: DefinitionId,
     /// The policy's revision, or else the version's timestamp in Unix milliseconds.
     pub rank: u64,
     /// The text, and its trial.
     pub content: Content,
     /// Its author, or else the host that had it.
-    pub author: Author,
+    pub author: VersionAuthor,
 }
 
 impl ImportedVersion {
     /// Whether it is dated so far ahead that it does not count yet. It has to be imported again later.
     #[must_use]
     pub fn is_early(&self, now_ms: u64) -> bool {
-        self.key.kind != Kind::POLICY && !takes_effect_in(self.rank, now_ms).is_zero()
+        self.key.kind != DefinitionKind::POLICY && !takes_effect_in(self.rank, now_ms).is_zero()
     }
 
     /// Returns the entry to store, unless the store knows better.
     pub(super) fn into_entry(self, known: &Definitions, now_ms: u64) -> Option<DefinitionEntry> {
         let Self { key, rank, content, author } = self;
-        let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
+        let at_ms = if key.kind == DefinitionKind::POLICY { now_ms } else { rank };
 
         let is_new = match known.register(&key).map(|register| register.newest().version()) {
             // Older hosts repeat what they were told, and some of their formats cannot express a trial.
@@ -43,7 +43,7 @@ impl ImportedVersion {
             None => at_ms >= known.horizon_ms(),
         };
 
-        let version = Version {
+        let version = DefinitionVersion {
             key,
             rank,
             content,

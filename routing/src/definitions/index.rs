@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_wire::definition::VersionId;
-use overlay_wire::definition::message::{Digest, MAX_LISTED, Response, Subtree};
+use overlay_wire::definition::message::{IdSubtree, MAX_LISTED, SyncResponse, VersionDigest};
 
 use super::entry::DefinitionEntry;
 
@@ -24,7 +24,7 @@ impl VersionIndex {
         self.entries.is_empty()
     }
 
-    pub(crate) fn digest(&self, subtree: Subtree) -> Digest {
+    pub(crate) fn digest(&self, subtree: IdSubtree) -> VersionDigest {
         let ids = subtree.ids();
         let digest = if subtree.depth() <= 2 {
             self.digests.range(ids.start().0[0]..=ids.end().0[0]).fold(0, |sum, (_, digest)| sum ^ digest)
@@ -35,17 +35,17 @@ impl VersionIndex {
     }
 
     /// Describes a subtree to a member.
-    pub(crate) fn list(&self, subtree: Subtree) -> Response {
+    pub(crate) fn list(&self, subtree: IdSubtree) -> SyncResponse {
         let ids: Vec<VersionId> = self.entries.range(subtree.ids()).map(|(id, _)| *id).take(MAX_LISTED + 1).collect();
         if ids.len() <= MAX_LISTED {
-            return Response::Ids(ids);
+            return SyncResponse::Ids(ids);
         }
 
-        let mut digests = Box::<[Digest; 16]>::default();
+        let mut digests = Box::<[VersionDigest; 16]>::default();
         for (digest, child) in digests.iter_mut().zip(subtree.children()) {
             *digest = self.digest(child);
         }
-        Response::Digests(digests)
+        SyncResponse::Digests(digests)
     }
 
     pub(super) fn insert(&mut self, entry: Arc<DefinitionEntry>) {

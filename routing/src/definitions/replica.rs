@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_wire::definition::{Content, Key, Kind, Version};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, DefinitionVersion};
 
 use super::Definitions;
 use super::edit::{DefinitionEdit, EditError};
@@ -37,7 +37,7 @@ pub(crate) struct DefinitionReplica {
     horizon_ms: u64,
     index: VersionIndex,
     /// The keys with a version that is not signed.
-    unsigned: BTreeSet<Key>,
+    unsigned: BTreeSet<DefinitionId>,
     bytes: usize,
     /// Counts the changes of the definitions.
     generation: u64,
@@ -145,7 +145,7 @@ impl DefinitionReplica {
     /// Signs new versions without storing them.
     pub(crate) fn sign(
         &self,
-        versions: Vec<Version>,
+        versions: Vec<DefinitionVersion>,
         key: SigningKey<'_>,
         now_ms: u64,
     ) -> Result<Vec<Arc<DefinitionEntry>>, EditError> {
@@ -203,7 +203,7 @@ impl DefinitionReplica {
     }
 
     /// Drops the versions of a key that are not signed.
-    pub(crate) fn discard_unsigned(&mut self, key: &Key) {
+    pub(crate) fn discard_unsigned(&mut self, key: &DefinitionId) {
         let mut entries = self.definitions.entries_of(key).to_vec();
         entries.retain(|entry| self.is_signed(entry));
         self.replace(key, entries);
@@ -224,7 +224,7 @@ impl DefinitionReplica {
             return None;
         }
 
-        let key = Key::new(Kind::HORIZON, "");
+        let key = DefinitionId::new(DefinitionKind::HORIZON, "");
         let base = self.definitions.current(&key).map(|entry| entry.id());
         Some(DefinitionEdit::Write { key, base, content: Content { text: Some(horizon_ms.to_string()), trial: None } })
     }
@@ -265,7 +265,7 @@ impl DefinitionReplica {
         }
     }
 
-    fn replace(&mut self, key: &Key, candidates: Vec<Arc<DefinitionEntry>>) {
+    fn replace(&mut self, key: &DefinitionId, candidates: Vec<Arc<DefinitionEntry>>) {
         for entry in self.definitions.entries_of(key) {
             self.index.remove(entry.id());
             self.bytes -= entry.bytes();

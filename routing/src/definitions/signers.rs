@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_wire::HostId;
-use overlay_wire::definition::{Kind, Signature, Version};
+use overlay_wire::definition::{DefinitionKind, DefinitionVersion, VersionSignature};
 
 use super::entry::DefinitionEntry;
 use crate::identity::{IdentityKey, IdentityPublic};
@@ -32,8 +32,11 @@ impl DefinitionSigners {
         self.0.contains_key(&host)
     }
 
-    pub(crate) fn may_sign(&self, host: HostId, kind: Kind) -> bool {
-        let needs_certificate = matches!(kind, Kind::POLICY | Kind::SHADOW_POLICY | Kind::GRANT | Kind::DEVICE);
+    pub(crate) fn may_sign(&self, host: HostId, kind: DefinitionKind) -> bool {
+        let needs_certificate = matches!(
+            kind,
+            DefinitionKind::POLICY | DefinitionKind::SHADOW_POLICY | DefinitionKind::GRANT | DefinitionKind::DEVICE
+        );
         self.0.get(&host).is_some_and(|signer| signer.scope == SignerScope::Certified || !needs_certificate)
     }
 
@@ -57,9 +60,9 @@ pub(crate) struct SigningKey<'a> {
 }
 
 impl SigningKey<'_> {
-    pub(super) fn sign(self, version: Version, at_ms: u64) -> DefinitionEntry {
+    pub(super) fn sign(self, version: DefinitionVersion, at_ms: u64) -> DefinitionEntry {
         let mut bytes = [[0; 32]; 2];
         bytes.as_flattened_mut().copy_from_slice(&self.identity.sign(&version.signed_bytes(self.cluster, at_ms)));
-        DefinitionEntry::new(version, Some(Signature { signer: self.host, at_ms, bytes }))
+        DefinitionEntry::new(version, Some(VersionSignature { signer: self.host, at_ms, bytes }))
     }
 }

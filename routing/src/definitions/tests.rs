@@ -2,7 +2,7 @@
 
 mod trials;
 
-use overlay_wire::definition::{Author, Content, Trial};
+use overlay_wire::definition::{Content, EntryTrial, VersionAuthor};
 use proptest::prelude::*;
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
@@ -13,8 +13,8 @@ use crate::identity::IdentityKey;
 
 const CLUSTER: [u8; 32] = [7; 32];
 
-fn site() -> Key {
-    Key::new(Kind::SITE, "a.test")
+fn site() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SITE, "a.test")
 }
 
 fn content(text: &str) -> Content {
@@ -29,8 +29,8 @@ fn signing_key(identity: &IdentityKey) -> SigningKey<'_> {
     SigningKey { host: identity.host_id(), identity, cluster: &CLUSTER }
 }
 
-fn author() -> Author {
-    Author { host: identity(0).host_id(), name: "h1".to_owned() }
+fn author() -> VersionAuthor {
+    VersionAuthor { host: identity(0).host_id(), name: "h1".to_owned() }
 }
 
 struct Host {
@@ -61,7 +61,7 @@ impl Host {
         self.replica.sign(versions, signing_key(&self.identity), now_ms)
     }
 
-    fn put(&mut self, key: Key, content: Content, now_ms: u64) -> Arc<DefinitionEntry> {
+    fn put(&mut self, key: DefinitionId, content: Content, now_ms: u64) -> Arc<DefinitionEntry> {
         let base = self.replica.definitions().current(&key).map(|entry| entry.id());
         let mut entries = self.sign(DefinitionEdit::Write { key, base, content }, now_ms).unwrap();
         self.replica.merge(entries.clone());
@@ -161,7 +161,7 @@ fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
     host.import("old", 20);
     assert_eq!((host.text(), host.lost()), (Some("old"), vec![]));
 
-    let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
+    let trial = Some(EntryTrial { until_ms: 40, before: Some("old".to_owned()) });
     let tried = host.put(site(), Content { trial, ..content("tried") }, 30);
     host.replica.import(
         ImportedVersion { key: site(), rank: 30, content: tried.version().content.clone(), author: author() },
@@ -175,7 +175,7 @@ fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
 #[test]
 fn rollback_of_a_trial_names_a_concurrent_change_with_the_same_text() {
     let mut host = Host::new(0);
-    let trial = Some(Trial { until_ms: 100, before: Some("allow".to_owned()) });
+    let trial = Some(EntryTrial { until_ms: 100, before: Some("allow".to_owned()) });
     host.put(site(), Content { trial, ..content("deny") }, 2);
     host.replica.merge([Host::new(1).write("deny", 1)]);
 
@@ -214,10 +214,10 @@ fn overwritten_version_of_a_former_author_can_be_dropped_without_the_right() {
 
 #[test]
 fn version_right_after_a_trial_is_an_echo_only_in_formats_without_trials() {
-    for (kind, expected) in [(Kind::SERVICE, "tried"), (Kind::SITE, "old")] {
-        let key = Key::new(kind, "a");
+    for (kind, expected) in [(DefinitionKind::SERVICE, "tried"), (DefinitionKind::SITE, "old")] {
+        let key = DefinitionId::new(kind, "a");
         let mut host = Host::new(0);
-        let trial = Some(Trial { until_ms: 40, before: Some("old".to_owned()) });
+        let trial = Some(EntryTrial { until_ms: 40, before: Some("old".to_owned()) });
         let rank = host.put(key.clone(), Content { trial, ..content("tried") }, 30).plain_timestamp(40);
 
         host.replica.import(ImportedVersion { key: key.clone(), rank, content: content("old"), author: author() }, 30);
@@ -238,12 +238,12 @@ fn copy_in_an_older_file_does_not_strip_unknown_settings() {
 #[test]
 fn forgotten_removal_cannot_be_undone_by_a_replay() {
     let mut host = Host::new(0);
-    let kept = host.put(Key::new(Kind::SITE, "kept.test"), content("kept"), 1);
+    let kept = host.put(DefinitionId::new(DefinitionKind::SITE, "kept.test"), content("kept"), 1);
     let removed = host.write("removed", 1);
     let removal = Content { text: None, trial: None };
     host.put(site(), removal.clone(), 2);
     for number in 0..MAX_REMOVALS as u64 {
-        let key = Key::new(Kind::SITE, number.to_string());
+        let key = DefinitionId::new(DefinitionKind::SITE, number.to_string());
         host.replica
             .import(ImportedVersion { key, rank: 3 + number, content: removal.clone(), author: author() }, number);
     }
@@ -280,7 +280,7 @@ fn file_loads_as_it_was_and_only_in_its_cluster() {
     let mut host = Host::new(0);
     host.write("one", 1);
     host.replica.merge([Host::new(1).write("two", 2)]);
-    host.put(Key::new(Kind(200), "later"), content("of a later release"), 3);
+    host.put(DefinitionId::new(DefinitionKind(200), "later"), content("of a later release"), 3);
 
     let bytes = host.replica.definitions().encode(&CLUSTER);
     assert_eq!(&Definitions::decode(&bytes, &CLUSTER).unwrap(), host.replica.definitions());

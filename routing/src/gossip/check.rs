@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{GossipMessage, TraceAnswer, TracedPacket};
 use rand_core::RngCore as _;
 
 use super::outbox::Outbox;
@@ -70,7 +70,7 @@ impl OutstandingQueries {
             peer.restart_contact(now);
         }
         if peer.pair.is_some() {
-            let message = Message::Probe { nonce, plain: peer.plain_ours };
+            let message = GossipMessage::Probe { nonce, plain: peer.plain_ours };
             self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Reach, sent: now });
             transport.send(member, &message);
         }
@@ -82,7 +82,7 @@ impl OutstandingQueries {
         if answers {
             let nonce = transport.rng.next_u64();
             self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Clock, sent: now });
-            transport.send(member, &Message::ClockRequest { nonce });
+            transport.send(member, &GossipMessage::ClockRequest { nonce });
         }
         answers
     }
@@ -100,7 +100,7 @@ impl OutstandingQueries {
         }
         let nonce = transport.rng.next_u64();
         self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Trace, sent: now });
-        transport.send(member, &Message::TraceRequest { nonce, packet });
+        transport.send(member, &GossipMessage::TraceRequest { nonce, packet });
         Some(nonce)
     }
 

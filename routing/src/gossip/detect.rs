@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, PlainStatus};
+use overlay_wire::gossip::{GossipMessage, PlainStatus};
 use rand_core::RngCore as _;
 
 use super::indirect_state::DatagramPath;
@@ -146,7 +146,7 @@ impl FailureDetector {
             // Measured from now, so that the retry gets its full time even if the timer was handled late.
             probe.deadline = now + (timeout - repetition.min(timeout));
             probe.repeated = Some((nonce, now));
-            let (message, to) = (Message::Probe { nonce, plain: probe.plain }, probe.to);
+            let (message, to) = (GossipMessage::Probe { nonce, plain: probe.plain }, probe.to);
             transport.send_on(host, &message, to);
             return;
         }
@@ -163,7 +163,9 @@ impl FailureDetector {
             self.round_failed(transport, host, false, now);
             return;
         }
-        helpers.into_iter().for_each(|helper| transport.send(helper, &Message::IndirectProbe { nonce, target: host }));
+        helpers
+            .into_iter()
+            .for_each(|helper| transport.send(helper, &GossipMessage::IndirectProbe { nonce, target: host }));
     }
 
     fn round_failed(&self, transport: &mut GossipTransport, host: HostId, reached_by_others: bool, now: Instant) {
@@ -220,7 +222,7 @@ impl FailureDetector {
             transport.member_down(host, DownReason::NoAnswer, now);
         } else if !reached_by_others {
             let helpers = transport.random_reachable(HELPERS, host);
-            helpers.into_iter().for_each(|helper| transport.send(helper, &Message::Suspect { host }));
+            helpers.into_iter().for_each(|helper| transport.send(helper, &GossipMessage::Suspect { host }));
         }
     }
 
@@ -234,8 +236,10 @@ impl FailureDetector {
         now: Instant,
     ) -> Option<AnsweredRound> {
         if let Some(indirect_probe) = self.indirect_probes.take(nonce, host) {
-            transport
-                .send(indirect_probe.requester, &Message::IndirectAck { nonce: indirect_probe.nonce, target: host });
+            transport.send(
+                indirect_probe.requester,
+                &GossipMessage::IndirectAck { nonce: indirect_probe.nonce, target: host },
+            );
             return None;
         }
         let peer = transport.peers.get_mut(&host)?;
@@ -285,7 +289,7 @@ impl FailureDetector {
         let own_nonce = transport.rng.next_u64();
         self.indirect_probes.insert(own_nonce, IndirectProbe { requester, nonce, target, sent: now });
         let Some(plain) = transport.peers.get(&target).map(|peer| peer.plain_ours) else { return };
-        transport.send(target, &Message::Probe { nonce: own_nonce, plain });
+        transport.send(target, &GossipMessage::Probe { nonce: own_nonce, plain });
     }
 
     /// Forgets the probes made for or to a removed member.
@@ -342,7 +346,7 @@ pub(super) fn handle_probe(
 ) {
     note_plain(transport, host, plain);
     let Some(ours) = transport.peers.get(&host).map(|peer| peer.plain_ours) else { return };
-    transport.answer(host, &Message::Ack { nonce, plain: ours, observed: from.direct() }, from);
+    transport.answer(host, &GossipMessage::Ack { nonce, plain: ours, observed: from.direct() }, from);
 }
 
 /// Notes that `helper` reached `target` for us.

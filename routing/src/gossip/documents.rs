@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
-use overlay_wire::gossip::document::{ChunkHash, ChunkMessage, DocumentHead, FAN_OUT, Shards};
-use overlay_wire::gossip::{Message, RecordKey, RecordKind};
+use overlay_wire::gossip::document::{ChunkHash, ChunkMessage, DocumentHead, FAN_OUT, ShardLimits};
+use overlay_wire::gossip::{GossipMessage, RecordKey, RecordKind};
 
 use self::tree::{ChunkMap, FetchProgress};
 use super::limiter::{Bucket, Rate};
@@ -196,7 +196,8 @@ impl DocumentStore {
         let (Some(document), Some(fetch)) = (self.held.get_mut(&key), self.fetches.get_mut(&key)) else { return false };
         let FetchProgress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.chunks);
         // Chunks of the previous version may be needed again, which only the index can tell.
-        if has_index || document.chunks.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
+        if has_index || document.chunks.len() > 2 * ShardLimits::of(RecordKind(key.shard)).map_or(0, |most| most.in_all)
+        {
             document.chunks.retain(|hash, _| needed.contains(hash));
         }
         if !fetch.has_space {
@@ -214,7 +215,7 @@ impl DocumentStore {
         let owner = transport.peers.get(&key.owner).filter(|peer| peer.state == MemberState::Up).map(|peer| peer.host);
         fetch.source = fetch.source.or(owner).or_else(|| other_source(transport, store, key.owner));
         if let Some(source) = fetch.source {
-            transport.send(source, &Message::Pieces(ChunkMessage::Request(key, missing)));
+            transport.send(source, &GossipMessage::Pieces(ChunkMessage::Request(key, missing)));
         }
         false
     }
@@ -237,7 +238,7 @@ impl DocumentStore {
                 return;
             }
             self.served.take(SERVE_RATE, cost, now);
-            transport.send(host, &Message::Pieces(ChunkMessage::Piece(key, chunk.clone())));
+            transport.send(host, &GossipMessage::Pieces(ChunkMessage::Piece(key, chunk.clone())));
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::Message;
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
 use rand_core::RngCore as _;
 
@@ -118,7 +118,7 @@ pub(super) fn try_path(
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     peer.indirect.add_probe(CandidateProbe { nonce, path, sent: now, goal });
-    transport.send_on(host, &Message::PathProbe { nonce }, path);
+    transport.send_on(host, &GossipMessage::PathProbe { nonce }, path);
 }
 
 /// Handles the answer to a probe of an indirect path. Returns whether that path is now in use.

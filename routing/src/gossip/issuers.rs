@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{RecordKey, RecordKind};
-use overlay_wire::membership::{IssuerBody, Regrant, Rights, SignedCertificate};
+use overlay_wire::membership::{IssuerBody, MemberRights, RegrantRequest, SignedCertificate};
 
 use super::limiter::MemberBudgets;
 use super::outbox::Outbox;
@@ -107,7 +107,7 @@ impl IssuerRole {
         let own = trust.certificate();
         // It must be fresh: to a clock fast enough to expire most certificates, every honest one looks older than this.
         let speaks = |held: &SignedCertificate| {
-            held.certificate.rights.contains(Rights::ISSUER) && held.certificate.is_new_at(unix)
+            held.certificate.rights.contains(MemberRights::ISSUER) && held.certificate.is_new_at(unix)
         };
         !own.is_some_and(speaks) && (self.is_issuer || !of_peers.into_iter().any(speaks))
     }
@@ -140,11 +140,11 @@ impl IssuerRole {
         peers: &GossipPeers,
         outbox: &mut Outbox,
         host: HostId,
-        request: Regrant,
+        request: RegrantRequest,
         now: Instant,
     ) {
         let peer = peers.get(&host).filter(|peer| peer.cert_status == CertificateStatus::Full);
-        if !self.is_issuer || !peer.is_some_and(|peer| peer.authority.has(Rights::POLICY)) {
+        if !self.is_issuer || !peer.is_some_and(|peer| peer.authority.has(MemberRights::POLICY)) {
             return;
         }
         if self.regrants.take(host, now) {
@@ -172,7 +172,7 @@ pub(super) fn heard(sources: TableSources<'_>) -> ClusterState {
 
 /// The ledger reports of members that have the `issuer` right. Reports from other members are ignored.
 pub(super) fn other_issuers(peers: &GossipPeers, store: &RecordStore) -> impl Iterator<Item = (HostId, IssuerBody)> {
-    let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER));
+    let issuers = peers.values().filter(|peer| peer.authority.has(MemberRights::ISSUER));
     issuers.filter_map(|peer| Some((peer.host, issuer_record(store, peer.host)?.1)))
 }
 

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::codec::{Reader, put_socket_addr};
-use overlay_wire::gossip::Message;
-use overlay_wire::gossip::reach::{Half, ReachMessage};
-use overlay_wire::membership::{Rights, SignedCertificate};
+use overlay_wire::gossip::GossipMessage;
+use overlay_wire::gossip::reach::{PayloadHalf, ReachMessage};
+use overlay_wire::membership::{MemberRights, SignedCertificate};
 use overlay_wire::relay::StreamId;
 use rand_core::RngCore as _;
 
@@ -32,7 +32,7 @@ pub(super) struct JoinForwarder {
     pub(super) issuers: Vec<HostId>,
     /// The requests that were passed on, by issuer and ticket.
     passed: BTreeMap<(HostId, u64), (JoinOrigin, Instant)>,
-    halves: BTreeMap<(HostId, u64), (Half, Instant)>,
+    halves: BTreeMap<(HostId, u64), (PayloadHalf, Instant)>,
     passes: BTreeMap<JoinBudget, Bucket>,
 }
 
@@ -47,8 +47,9 @@ impl JoinForwarder {
     /// The reachable issuer that has published a token.
     pub(super) fn issuer_of(&self, transport: &GossipTransport, token: &[u8; 8]) -> Option<HostId> {
         let mut issuers = self.issuers.iter().filter_map(|host| transport.peers.get(host));
-        let found = issuers
-            .find(|it| it.authority.has(Rights::ISSUER) && it.state.is_reachable() && it.reach.tokens.contains(token));
+        let found = issuers.find(|it| {
+            it.authority.has(MemberRights::ISSUER) && it.state.is_reachable() && it.reach.tokens.contains(token)
+        });
         found.map(|peer| peer.host).filter(|_| transport.relaying.serves())
     }
 
@@ -69,13 +70,18 @@ impl JoinForwarder {
         remember(&mut self.passed, (issuer, ticket), origin, now);
         put_socket_addr(&mut payload, origin.address);
         payload.extend_from_slice(datagram);
-        for half in Half::split(ticket, &payload) {
-            transport.send(issuer, &Message::Reach(ReachMessage::Join(half)));
+        for half in PayloadHalf::split(ticket, &payload) {
+            transport.send(issuer, &GossipMessage::Reach(ReachMessage::Join(half)));
         }
     }
 
     /// Returns a request that a member has passed on, once both halves are there.
-    pub(super) fn handle_request(&mut self, member: HostId, half: Half, now: Instant) -> Option<(JoinOrigin, Vec<u8>)> {
+    pub(super) fn handle_request(
+        &mut self,
+        member: HostId,
+        half: PayloadHalf,
+        now: Instant,
+    ) -> Option<(JoinOrigin, Vec<u8>)> {
         let path = JoinPath::Forwarded(member, half.ticket);
         let payload = self.complete(member, half, now)?;
         let mut reader = Reader::new(&payload);
@@ -88,7 +94,7 @@ impl JoinForwarder {
         &mut self,
         transport: &mut GossipTransport,
         issuer: HostId,
-        half: Half,
+        half: PayloadHalf,
         now: Instant,
     ) -> Option<MemberIntroduction> {
         let key = (issuer, half.ticket);
@@ -101,7 +107,7 @@ impl JoinForwarder {
         answer(transport, origin, datagram, SignedCertificate::decode(reader.rest()).ok())
     }
 
-    fn complete(&mut self, member: HostId, half: Half, now: Instant) -> Option<Vec<u8>> {
+    fn complete(&mut self, member: HostId, half: PayloadHalf, now: Instant) -> Option<Vec<u8>> {
         let key = (member, half.ticket);
         match self.halves.remove(&key).filter(|(other, _)| other.is_second != half.is_second) {
             Some((other, _)) if half.is_second => Some([other.bytes, half.bytes].concat()),
@@ -130,8 +136,8 @@ pub(super) fn answer(
         JoinPath::Forwarded(member, ticket) => {
             let certificate = admitted.map(|it| it.to_bytes()).unwrap_or_default();
             let payload = [&(datagram.len() as u16).to_be_bytes()[..], &datagram, &certificate].concat();
-            for half in Half::split(ticket, &payload) {
-                transport.send(member, &Message::Reach(ReachMessage::JoinAnswer(half)));
+            for half in PayloadHalf::split(ticket, &payload) {
+                transport.send(member, &GossipMessage::Reach(ReachMessage::JoinAnswer(half)));
             }
             None
         }

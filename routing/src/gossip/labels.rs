@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_wire::gossip::document::Shards;
-use overlay_wire::gossip::identities::Identities as Published;
-use overlay_wire::gossip::{IdentitiesBody, Labels, Message, Record, RecordKey, RecordKind};
-use overlay_wire::membership::Serial;
+use overlay_wire::gossip::document::ShardLimits;
+use overlay_wire::gossip::identities::LabelsByAddress as Published;
+use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, Record, RecordKey, RecordKind};
+use overlay_wire::membership::SerialNumber;
 use overlay_wire::{HostId, Prefix};
 
 use super::config::OwnHost;
@@ -33,7 +33,7 @@ use crate::rib::{ClaimSource, Rib, RouteClaim};
 /// How many members a new record is sent to immediately.
 const DIRECT_MEMBERS: usize = 16;
 /// The shards that are records.
-const SHARDS: std::ops::Range<u16> = 0..Shards::known(RecordKind::IDENTITIES).in_records as u16;
+const SHARDS: std::ops::Range<u16> = 0..ShardLimits::known(RecordKind::IDENTITIES).in_records as u16;
 /// The minimum interval between two requests to one member.
 const ASK_GAP: Duration = Duration::from_secs(1);
 
@@ -42,10 +42,10 @@ pub(super) const MAX_RECEIVED: usize = 2048;
 
 /// The inputs to a host's labels apart from the routes: its records by shard, version and signature, and its
 /// certificate.
-type LabelInputs = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
+type LabelInputs = (Vec<(u16, u64, [u8; 8])>, Option<SerialNumber>);
 
 /// The labels of this host's containers. Unchanged ones are compared by pointer.
-type ContainerLabels = BTreeMap<IpAddr, Arc<Labels>>;
+type ContainerLabels = BTreeMap<IpAddr, Arc<LabelSet>>;
 
 /// The labels of all addresses in the overlay, with a cache per member.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ pub(super) struct LabelTable {
     /// The keys that shortened labels keep first.
     preferred: BTreeSet<String>,
     /// The labels that members have sent by subscription.
-    received: BTreeMap<(HostId, IpAddr), Arc<Labels>>,
+    received: BTreeMap<(HostId, IpAddr), Arc<LabelSet>>,
     /// Local addresses whose labels are not known yet.
     awaited: BTreeSet<IpAddr>,
     is_awaiting_changed: bool,
@@ -129,7 +129,7 @@ impl LabelTable {
     }
 
     /// The labels that a member has sent by subscription.
-    pub(super) fn received_from(&self, host: HostId) -> impl Iterator<Item = (IpAddr, &Arc<Labels>)> {
+    pub(super) fn received_from(&self, host: HostId) -> impl Iterator<Item = (IpAddr, &Arc<LabelSet>)> {
         let all = (host, Ipv4Addr::UNSPECIFIED.into())..=(host, Ipv6Addr::from_bits(u128::MAX).into());
         self.received.range(all).map(|((_, address), labels)| (*address, labels))
     }
@@ -138,7 +138,7 @@ impl LabelTable {
     pub(super) fn receive(
         &mut self,
         peer: &Peer,
-        entries: BTreeMap<IpAddr, Option<Labels>>,
+        entries: BTreeMap<IpAddr, Option<LabelSet>>,
         store: &RecordStore,
         rib: &Rib,
         outbox: &mut Outbox,
@@ -216,7 +216,7 @@ impl LabelTable {
     }
 
     fn own_labels(&self, own_host: &OwnHost, trust: &TrustState) -> HostLabels {
-        let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
+        let mut found: BTreeMap<IpAddr, Arc<LabelSet>> = self
             .given
             .iter()
             .filter(|(address, _)| own_host.prefixes.iter().any(|prefix| prefix.contains(**address)))
@@ -268,7 +268,7 @@ pub(super) fn request(transport: &mut GossipTransport, member: HostId, now: Inst
     peer.labels.asked = Some(now);
     let key = |shard| RecordKey { owner: member, kind: RecordKind::IDENTITIES, shard };
     let documents = [RecordKind::IDENTITIES, RecordKind::MORE_LABELS].map(|kind| document_key(member, kind));
-    transport.send(member, &Message::Want(documents.into_iter().chain(SHARDS.map(key)).collect()));
+    transport.send(member, &GossipMessage::Want(documents.into_iter().chain(SHARDS.map(key)).collect()));
 }
 
 fn stamp_of(store: &RecordStore, peer: &Peer) -> LabelInputs {
@@ -290,7 +290,7 @@ fn labels_of<'a>(
     store: &RecordStore,
     peer: &Peer,
     rib: &Rib,
-    received: impl Iterator<Item = (IpAddr, &'a Arc<Labels>)>,
+    received: impl Iterator<Item = (IpAddr, &'a Arc<LabelSet>)>,
 ) -> (HostLabels, Vec<IpAddr>) {
     let owner = Some(PrefixOwner::Member(peer.host));
 
@@ -298,7 +298,7 @@ fn labels_of<'a>(
     let hosts: BTreeSet<IpAddr> = host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner).collect();
     let mut refused = Vec::new();
     // An address that moves between chunks is briefly in both. The newer record wins.
-    let mut found: BTreeMap<IpAddr, (u64, Arc<Labels>)> = BTreeMap::new();
+    let mut found: BTreeMap<IpAddr, (u64, Arc<LabelSet>)> = BTreeMap::new();
     for record in store.of_kind(peer.host, RecordKind::IDENTITIES).filter(|record| !record.is_withdrawal()) {
         let Ok(body) = IdentitiesBody::decode(&record.body) else { continue };
         for (labels, addresses) in body.groups() {
@@ -316,11 +316,11 @@ fn labels_of<'a>(
     found.extend(received.map(|(address, labels)| (address, (0, Arc::clone(labels)))));
     // An address stays unknown until all its labels are here, or it could escape a rule that denies.
     let remainders = store.table::<MoreLabels>(peer.host);
-    let whole = |(address, (_, labels)): (IpAddr, (u64, Arc<Labels>))| {
+    let whole = |(address, (_, labels)): (IpAddr, (u64, Arc<LabelSet>))| {
         if hosts.contains(&address) || !are_shortened(&labels) {
             return Some((address, labels));
         }
-        Some((address, Arc::new(whole_labels(Labels::clone(&labels), &remainders)?)))
+        Some((address, Arc::new(whole_labels(LabelSet::clone(&labels), &remainders)?)))
     };
     let of_host = match &peer.authority {
         MemberAuthority::Static => Arc::default(),

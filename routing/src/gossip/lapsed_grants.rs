@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::gossip::Grant;
 use overlay_wire::membership::GrantAction;
 use overlay_wire::{HostId, Prefix};
@@ -18,7 +18,7 @@ pub(super) struct LapsedGrants(BTreeMap<HostId, Vec<(Prefix, GrantAction)>>);
 impl LapsedGrants {
     pub(super) fn new(definitions: &Definitions) -> Self {
         let mut changes: BTreeMap<HostId, Vec<_>> = BTreeMap::new();
-        for entry in definitions.of_kind(Kind::GRANT) {
+        for entry in definitions.of_kind(DefinitionKind::GRANT) {
             let versions = definitions.entries_of(entry.key());
             let Some(lapsed) = versions.iter().find(|version| version.has_lapsed(LAPSED)) else { continue };
             let (text, action) = match entry.text_at(LAPSED) {

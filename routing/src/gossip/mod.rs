@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::gossip::chunks::Placed;
+use overlay_wire::gossip::chunks::ChunkPlacement;
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
@@ -151,7 +151,7 @@ pub struct Gossip {
     links: Vec<Prefix>,
     publisher: RecordPublisher,
     /// The bodies that this host has published of each sharded kind.
-    shards: BTreeMap<RecordKind, Placed<Vec<u8>>>,
+    shards: BTreeMap<RecordKind, ChunkPlacement<Vec<u8>>>,
     documents: DocumentStore,
     replication: DefinitionReplicator,
     spreader: RecordSpreader,

@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::envelope::{Content, MAX_MESSAGE_BYTES, sealed_header};
+use overlay_wire::gossip::envelope::{MAX_MESSAGE_BYTES, SealedContent, sealed_header};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, SharedSecret};
@@ -184,7 +184,7 @@ impl PairChannel {
             return None;
         }
         self.sequence += 1;
-        let content = Content { boot_epoch: own_epoch, sequence: self.sequence, message: bytes }.encode();
+        let content = SealedContent { boot_epoch: own_epoch, sequence: self.sequence, message: bytes }.encode();
         let mut nonce = [0; 24];
         rng.fill_bytes(&mut nonce);
         Some(seal(&self.keys.send_key, &nonce, sealed_header(&self.keys.send_tag, &nonce), &content))
@@ -201,7 +201,7 @@ impl PairChannel {
         let highest = self.highest();
         let keys = self.all_keys_mut().find(|keys| keys.receive_tag == tag).ok_or(UnsealError::Unauthenticated)?;
         let bytes = sealed.open(&keys.receive_key).ok_or(UnsealError::Unauthenticated)?;
-        let content = Content::decode(&bytes).map_err(|_| UnsealError::Unauthenticated)?;
+        let content = SealedContent::decode(&bytes).map_err(|_| UnsealError::Unauthenticated)?;
         if content.boot_epoch != their_epoch {
             return Err(UnsealError::Unauthenticated);
         }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use overlay_wire::gossip::{HostBody, Message, Record};
+use overlay_wire::gossip::{GossipMessage, HostBody, Record};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
@@ -144,12 +144,12 @@ fn try_path(transport: &mut GossipTransport, host: HostId, to: SocketAddr, purpo
         probes.remove(0);
     }
     probes.push(PendingPathProbe { nonce, to, sent: now, purpose });
-    transport.send_on(host, &Message::PathProbe { nonce }, DatagramPath::Direct(to));
+    transport.send_on(host, &GossipMessage::PathProbe { nonce }, DatagramPath::Direct(to));
 }
 
 /// Replies to the path probe's source without changing the path in use.
 pub(super) fn handle_path_probe(transport: &mut GossipTransport, host: HostId, from: DatagramPath, nonce: u64) {
-    transport.answer(host, &Message::PathAck { nonce, observed: from.direct() }, from);
+    transport.answer(host, &GossipMessage::PathAck { nonce, observed: from.direct() }, from);
 }
 
 /// Handles the answer to a path probe. Returns whether it was accepted.

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::Message;
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::gossip::reach::ReachMessage;
 use rand_core::RngCore as _;
@@ -105,7 +105,7 @@ pub(super) fn handle_timeout(
         };
         let (search, ttl) = (&mut peer.indirect.search, steps.get(step).copied().unwrap_or(0));
         ((search.round, search.step), search.next_step) = (next, Some(now + pause));
-        transport.send(host, &Message::Reach(ReachMessage::Punch { ttl, endpoints: reflexive.reported(now) }));
+        transport.send(host, &GossipMessage::Reach(ReachMessage::Punch { ttl, endpoints: reflexive.reported(now) }));
         punch(transport, host, ttl, now);
     }
     if let Some((address, ..)) = check {
@@ -161,7 +161,7 @@ fn probe(transport: &mut GossipTransport, host: HostId, to: SocketAddr, ttl: u8,
         sent: now,
         goal: ProbeGoal::Return,
     });
-    transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
+    transport.send_with_ttl(host, &GossipMessage::PathProbe { nonce }, to, ttl);
 }
 
 /// Tests the direct path, after something came directly from a member that is reached by an indirect path.

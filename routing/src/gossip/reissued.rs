@@ -4,9 +4,9 @@
 //! in a record of its own.
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
+use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::decode_certificate_body;
-use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
+use overlay_wire::membership::{MemberRights, RegrantRequest, SignedCertificate};
 
 use super::issuers;
 use super::peers::GossipPeers;
@@ -19,14 +19,14 @@ use super::validation::MAX_REISSUED_SHARDS;
 pub(super) fn request_regrant(
     transport: &mut GossipTransport,
     store: &RecordStore,
-    request: Regrant,
+    request: RegrantRequest,
     attempt: usize,
 ) -> bool {
     let is_up = |host: &HostId| transport.peers.get(host).is_some_and(|peer| peer.state.is_reachable());
     let issuers: Vec<HostId> =
         issuers::other_issuers(&transport.peers, store).map(|(host, _)| host).filter(is_up).collect();
     let Some(index) = attempt.checked_rem(issuers.len()) else { return false };
-    transport.send(issuers[index], &Message::Regrant(request));
+    transport.send(issuers[index], &GossipMessage::Regrant(request));
     true
 }
 
@@ -46,7 +46,7 @@ pub(super) fn key_for(store: &RecordStore, owner: HostId, certificate: &SignedCe
 
 /// The REISSUED records of this host and of all issuers.
 pub(super) fn stored_keys(peers: &GossipPeers, store: &RecordStore, own: HostId) -> Vec<RecordKey> {
-    let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER)).map(|peer| peer.host);
+    let issuers = peers.values().filter(|peer| peer.authority.has(MemberRights::ISSUER)).map(|peer| peer.host);
     let records = issuers.chain([own]).flat_map(|owner| store.of_kind(owner, RecordKind::REISSUED));
     records.map(|record| record.key).collect()
 }

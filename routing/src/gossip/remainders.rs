@@ -6,9 +6,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blake2::{Blake2s256, Digest};
-use overlay_wire::gossip::edge::Table;
+use overlay_wire::gossip::edge::PublishedTable;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
-use overlay_wire::gossip::{Labels, RecordKind};
+use overlay_wire::gossip::{LabelSet, RecordKind};
 use overlay_wire::service::Instance;
 
 /// The key of the label, or of the metadata, whose value names the remainder.
@@ -27,7 +27,7 @@ pub(super) type MoreLabels = RemainderTable<{ RecordKind::MORE_LABELS.0 }>;
 /// The tags and metadata that do not fit SERVICES records.
 pub(super) type MoreTags = RemainderTable<{ RecordKind::MORE_TAGS.0 }>;
 
-impl<const KIND: u16> Table for RemainderTable<KIND> {
+impl<const KIND: u16> PublishedTable for RemainderTable<KIND> {
     const KIND: RecordKind = RecordKind(KIND);
     type Key = (u64, u8);
     type Value = Vec<u8>;
@@ -39,16 +39,16 @@ impl<const KIND: u16> Table for RemainderTable<KIND> {
 
 /// The labels that fit a record. Those with keys in `first` take precedence.
 pub(super) fn shorten_labels<'a>(
-    labels: &'a Labels,
+    labels: &'a LabelSet,
     first: &BTreeSet<String>,
     remainders: &mut RemainderParts,
-) -> Cow<'a, Labels> {
+) -> Cow<'a, LabelSet> {
     if fits_record(labels) && !labels.contains_key(MARKER) {
         return Cow::Borrowed(labels);
     }
     let mut all: Vec<(&String, &String)> = labels.iter().collect();
     all.sort_by_key(|(key, _)| !first.contains(*key));
-    let mut short = Labels::from([(MARKER.to_owned(), marker(0))]);
+    let mut short = LabelSet::from([(MARKER.to_owned(), marker(0))]);
     let mut rest = Vec::new();
     for (key, value) in all {
         if key != MARKER {
@@ -65,14 +65,14 @@ pub(super) fn shorten_labels<'a>(
 }
 
 /// All labels of a container; `None` while their remainder is missing.
-pub(super) fn whole_labels(mut labels: Labels, remainders: &RemainderParts) -> Option<Labels> {
+pub(super) fn whole_labels(mut labels: LabelSet, remainders: &RemainderParts) -> Option<LabelSet> {
     let Some(marker) = labels.remove(MARKER) else { return Some(labels) };
     labels.extend(pairs(&lines(remainders, &marker)?));
     check_labels(&labels).is_ok().then_some(labels)
 }
 
 /// Whether labels name a remainder.
-pub(super) fn are_shortened(labels: &Labels) -> bool {
+pub(super) fn are_shortened(labels: &LabelSet) -> bool {
     labels.contains_key(MARKER)
 }
 

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, RecordKey, RecordKind};
+use overlay_wire::gossip::{GossipMessage, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
-use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, CaId, MemberRights, SignedCertificate};
 use rand_core::RngCore as _;
 
 use super::issuers::{IssuerRole, REQUEST_PAUSE};
@@ -66,7 +66,7 @@ impl CertificateRenewal {
         let mut issuers: Vec<HostId> = transport
             .peers
             .values()
-            .filter(|peer| peer.state.is_reachable() && peer.authority.has(Rights::ISSUER))
+            .filter(|peer| peer.state.is_reachable() && peer.authority.has(MemberRights::ISSUER))
             .map(|peer| peer.host)
             .collect();
         // An issuer asks itself first, and asks others if it lacks the newest key.
@@ -88,7 +88,7 @@ impl CertificateRenewal {
                 held: Box::new(held),
             });
         } else {
-            transport.send(issuer, &Message::CertificateRequest { nonce });
+            transport.send(issuer, &GossipMessage::CertificateRequest { nonce });
         }
         None
     }

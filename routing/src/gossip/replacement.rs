@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT};
-use overlay_wire::gossip::{Message, PlainStatus, Record};
+use overlay_wire::gossip::{GossipMessage, PlainStatus, Record};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 use x25519_dalek::StaticSecret;
@@ -84,7 +84,7 @@ fn would_lose_packets(transport: &GossipTransport) -> bool {
 
 /// Sends the new HOST record to the members that do not use its key yet, with a probe whose answer shows that they do.
 pub(super) fn announce(transport: &mut GossipTransport, record: &Record, now: Instant) {
-    let message = Message::Records(vec![record.clone()]);
+    let message = GossipMessage::Records(vec![record.clone()]);
     for host in members_with(transport, |pair| pair.has_next() && pair.confirmed().is_none()) {
         let Some(peer) = transport.peers.get(&host).filter(|peer| peer.state.is_reachable()) else { continue };
         let is_probed = peer.probe.is_some();

@@ -16,8 +16,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, MAX_REQUESTS, Reply, Request, Response, Subtree};
-use overlay_wire::gossip::Message;
+use overlay_wire::definition::message::{
+    DefinitionMessage, IdSubtree, MAX_REQUESTS, OfferReply, SyncRequest, SyncResponse,
+};
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 
 pub use self::delivery::DeliveryOutcome;
@@ -111,8 +113,8 @@ impl DefinitionReplicator {
     ) -> DatagramBudget {
         match message {
             DefinitionMessage::Offer(digest, reply) => {
-                if reply == Reply::Offer && digest != self.replica.index().digest(Subtree::ROOT) {
-                    offer(transport, &self.replica, host, Reply::None);
+                if reply == OfferReply::Offer && digest != self.replica.index().digest(IdSubtree::ROOT) {
+                    offer(transport, &self.replica, host, OfferReply::None);
                 }
                 self.puller.handle_offer(&self.replica, host, digest, reply);
             }
@@ -161,7 +163,7 @@ impl DefinitionReplicator {
             return false;
         }
         self.announced = self.replica.generation();
-        self.offer_to_some(transport, FAN_OUT, Reply::None);
+        self.offer_to_some(transport, FAN_OUT, OfferReply::None);
         true
     }
 
@@ -179,7 +181,7 @@ impl DefinitionReplicator {
 
     /// Compares with one member. A cluster without definitions sends nothing.
     pub(super) fn tick(&mut self, transport: &mut GossipTransport) {
-        self.offer_to_some(transport, 1, Reply::Offer);
+        self.offer_to_some(transport, 1, OfferReply::Offer);
 
         if self.trials.estimates().next().is_some() {
             for host in random_members(transport, FAN_OUT) {
@@ -191,21 +193,21 @@ impl DefinitionReplicator {
     /// Compares with a member that has come up.
     pub(super) fn greet(&mut self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         if transport.peers.get(&host).is_some_and(takes_part) && self.greetings.take(GREETING_RATE, 1, now) {
-            offer(transport, &self.replica, host, Reply::Offer);
+            offer(transport, &self.replica, host, OfferReply::Offer);
             self.ask_about_estimates(transport, host);
         }
     }
 
     fn ask_about_estimates(&self, transport: &mut GossipTransport, host: HostId) {
-        let requests: Vec<Request> = self.trials.estimates().take(MAX_REQUESTS).map(Request::Trial).collect();
+        let requests: Vec<SyncRequest> = self.trials.estimates().take(MAX_REQUESTS).map(SyncRequest::Trial).collect();
         if !requests.is_empty() && transport.peers.get(&host).is_some_and(supports_trial_timers) {
             send(transport, host, DefinitionMessage::Requests(0, requests));
         }
     }
 
-    fn handle_times_left(&mut self, responses: &[(Request, Response)], now: Instant) {
+    fn handle_times_left(&mut self, responses: &[(SyncRequest, SyncResponse)], now: Instant) {
         for response in responses {
-            let &(Request::Trial(id), Response::TimeLeft(Some(left_ms))) = response else { continue };
+            let &(SyncRequest::Trial(id), SyncResponse::TimeLeft(Some(left_ms))) = response else { continue };
             let left = Duration::from_millis(left_ms.into());
 
             self.trials.correct(id, left, now);
@@ -242,7 +244,7 @@ impl DefinitionReplicator {
         self.puller.consult(members);
     }
 
-    fn offer_to_some(&self, transport: &mut GossipTransport, count: usize, reply: Reply) {
+    fn offer_to_some(&self, transport: &mut GossipTransport, count: usize, reply: OfferReply) {
         if !self.replica.index().is_empty() {
             for host in random_members(transport, count) {
                 offer(transport, &self.replica, host, reply);
@@ -261,7 +263,7 @@ fn takes_part(peer: &Peer) -> bool {
     peer.features & FEATURE_DEFINITIONS != 0 && peer.state.is_reachable()
 }
 
-/// Whether a member understands [`Request::Trial`].
+/// Whether a member understands [`SyncRequest::Trial`].
 fn supports_trial_timers(peer: &Peer) -> bool {
     peer.features & FEATURE_TRIALS != 0
 }
@@ -272,10 +274,10 @@ fn random_members(transport: &mut GossipTransport, count: usize) -> Vec<HostId> 
     sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
 }
 
-fn offer(transport: &mut GossipTransport, replica: &DefinitionReplica, host: HostId, reply: Reply) {
-    send(transport, host, DefinitionMessage::Offer(replica.index().digest(Subtree::ROOT), reply));
+fn offer(transport: &mut GossipTransport, replica: &DefinitionReplica, host: HostId, reply: OfferReply) {
+    send(transport, host, DefinitionMessage::Offer(replica.index().digest(IdSubtree::ROOT), reply));
 }
 
 fn send(transport: &mut GossipTransport, host: HostId, message: DefinitionMessage) {
-    transport.send(host, &Message::Definitions(message));
+    transport.send(host, &GossipMessage::Definitions(message));
 }

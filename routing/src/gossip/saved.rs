@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_wire::gossip::{Labels, PlainStatus, RecordKey, RecordKind};
+use overlay_wire::gossip::{LabelSet, PlainStatus, RecordKey, RecordKind};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -113,7 +113,7 @@ pub(super) struct SavedMember {
     pub(super) proven_key: Option<[u8; 32]>,
     pub(super) label_version: u64,
     /// The labels that it has sent by subscription.
-    pub(super) labels: BTreeMap<IpAddr, Labels>,
+    pub(super) labels: BTreeMap<IpAddr, LabelSet>,
 }
 
 #[derive(Serialize, Deserialize)]

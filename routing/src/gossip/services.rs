@@ -10,7 +10,7 @@ use std::sync::Arc;
 use overlay_wire::HostId;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::gossip::{DefinitionsBody, Record, RecordKey, RecordKind, ServicesBody};
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 use overlay_wire::service::Instance;
 
 use super::peers::GossipPeers;
@@ -176,7 +176,7 @@ pub(super) fn patterns<'a>(trust: &'a TrustState, peers: &'a GossipPeers, host: 
 }
 
 /// The right that a host needs to define services.
-pub const DEFINING_RIGHT: Rights = Rights::POLICY;
+pub const DEFINING_RIGHT: MemberRights = MemberRights::POLICY;
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_REQUESTED_KEYS, MAX_VERSION_ENTRIES, VersionEntry};
-use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
+use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use rand_core::RngCore as _;
 
@@ -124,7 +124,7 @@ impl RecordSpreader {
         messages.truncate(MAX_PUSH_DATAGRAMS);
         for message in &messages {
             targets.iter().for_each(|target| transport.send(*target, message));
-            if let Message::Records(records) = message {
+            if let GossipMessage::Records(records) = message {
                 for record in records {
                     let left = self.pushes.get(&record.key).copied().unwrap_or(0);
                     if left <= 1 {
@@ -189,7 +189,7 @@ impl RecordSpreader {
                 let part = entries[from..entries.len().min(from + MAX_VERSION_ENTRIES)].to_vec();
                 let last = part.last().map(|entry| entry.key);
                 let through = if chunk + 1 == chunks { None } else { last };
-                transport.send(host, &Message::Versions { bucket, after, through, entries: part });
+                transport.send(host, &GossipMessage::Versions { bucket, after, through, entries: part });
                 after = last;
             }
         }
@@ -204,7 +204,7 @@ pub(super) fn digest_tick(transport: &mut GossipTransport, store: &RecordStore) 
 
 /// Starts a comparison of records with a member.
 fn send_digest(transport: &mut GossipTransport, store: &RecordStore, host: HostId) {
-    let digest = Message::Digest(Box::new(*store.digest()));
+    let digest = GossipMessage::Digest(Box::new(*store.digest()));
     transport.send(host, &digest);
 }
 
@@ -247,7 +247,7 @@ pub(super) fn handle_versions(
         handle_want(transport, store, host, &offered, now);
     }
     if !requested.is_empty() {
-        transport.send(host, &Message::Want(requested));
+        transport.send(host, &GossipMessage::Want(requested));
     }
 }
 

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use blake2::{Blake2s256, Digest};
 use overlay_wire::HostId;
 use overlay_wire::codec::Reader;
-use overlay_wire::gossip::edge::Table;
+use overlay_wire::gossip::edge::PublishedTable;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, VersionEntry};
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
@@ -161,7 +161,7 @@ impl RecordStore {
     }
 
     /// A table as a member has published it. Nothing in it has been checked against the member's rights.
-    pub(super) fn table<T: Table>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
+    pub(super) fn table<T: PublishedTable>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
         let mut records: Vec<_> = self.of_kind(member, T::KIND).collect();
         records.sort_by_key(|record| record.version);
         records.into_iter().flat_map(|record| T::decode(&record.body).unwrap_or_default()).collect()

@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::Identities as Published;
+use overlay_wire::gossip::identities::LabelsByAddress as Published;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
-use overlay_wire::gossip::{LabelMessage, Message};
+use overlay_wire::gossip::{GossipMessage, LabelMessage};
 
 use super::labels::MAX_RECEIVED;
 use super::peer::ANSWER_RATE;
@@ -30,7 +30,7 @@ pub(super) trait SubscriptionTopic {
     fn has(&self, address: &IpAddr) -> bool;
 
     /// The message that requests another member's data for these addresses.
-    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message;
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> GossipMessage;
 
     /// Sends as many updates as the member's budget allows; the rest goes with a repetition.
     fn send_updates(
@@ -186,7 +186,7 @@ impl AddressSubscriptions {
             return false;
         }
         self.handle_answer(owner, &addresses);
-        transport.send(owner, &Message::Labels(LabelMessage::Ack { version, addresses }));
+        transport.send(owner, &GossipMessage::Labels(LabelMessage::Ack { version, addresses }));
         true
     }
 
@@ -265,8 +265,8 @@ impl SubscriptionTopic for Published {
         self.contains_key(address)
     }
 
-    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message {
-        Message::Labels(LabelMessage::Request(addresses))
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> GossipMessage {
+        GossipMessage::Labels(LabelMessage::Request(addresses))
     }
 
     fn send_updates(
@@ -278,7 +278,7 @@ impl SubscriptionTopic for Published {
         now: Instant,
     ) {
         let entries = list.iter().map(|address| (*address, self.get(address).cloned()));
-        for message in LabelMessage::updates(version, entries).into_iter().map(Message::Labels) {
+        for message in LabelMessage::updates(version, entries).into_iter().map(GossipMessage::Labels) {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             if !may_send(transport, member, bytes.len(), now) {

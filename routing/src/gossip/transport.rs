@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
-use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record, RecordKind, key_proof};
-use overlay_wire::relay::{Leg, RelayHeader, ShortId};
+use overlay_wire::gossip::{GossipMessage, HostBody, PlainStatus, Record, RecordKind, key_proof};
+use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
@@ -148,14 +148,14 @@ impl GossipTransport {
     }
 
     /// Seals a message for a member and queues it for the path in use.
-    pub(super) fn send(&mut self, host: HostId, message: &Message) {
+    pub(super) fn send(&mut self, host: HostId, message: &GossipMessage) {
         if let Some(path) = self.peers.get(&host).and_then(Peer::path) {
             self.send_on(host, message, path);
         }
     }
 
     /// Seals a message for a member and queues it for one of its paths.
-    pub(super) fn send_on(&mut self, host: HostId, message: &Message, path: DatagramPath) {
+    pub(super) fn send_on(&mut self, host: HostId, message: &GossipMessage, path: DatagramPath) {
         let indirect = match path {
             DatagramPath::Direct(to) => return self.send_with_ttl(host, message, to, 0),
             DatagramPath::IndirectPath(indirect) => indirect,
@@ -169,25 +169,25 @@ impl GossipTransport {
     }
 
     /// Seals a message for one of a member's addresses. A `ttl` of 0 is the usual one.
-    pub(super) fn send_with_ttl(&mut self, host: HostId, message: &Message, to: SocketAddr, ttl: u8) {
+    pub(super) fn send_with_ttl(&mut self, host: HostId, message: &GossipMessage, to: SocketAddr, ttl: u8) {
         if let Some(bytes) = self.seal(host, message) {
             self.outbox.push(Transmit { to, source: self.source_towards(host, to), ttl, bytes });
         }
     }
 
     /// Answers the current datagram on its path, from the local address at which it arrived.
-    pub(super) fn answer(&mut self, host: HostId, message: &Message, path: DatagramPath) {
+    pub(super) fn answer(&mut self, host: HostId, message: &GossipMessage, path: DatagramPath) {
         let DatagramPath::Direct(to) = path else { return self.send_on(host, message, path) };
         self.seal(host, message).into_iter().for_each(|datagram| self.answer_raw(to, datagram));
     }
 
-    fn seal(&mut self, host: HostId, message: &Message) -> Option<Vec<u8>> {
+    fn seal(&mut self, host: HostId, message: &GossipMessage) -> Option<Vec<u8>> {
         let peer = self.peers.get_mut(&host)?;
         let reduced = if peer.is_cut_off { Some(needed_to_renew(message)?) } else { None };
         let message = reduced.as_ref().unwrap_or(message);
 
         let mut bytes = Vec::new();
-        if matches!(message, Message::Probe { .. } | Message::Ack { .. })
+        if matches!(message, GossipMessage::Probe { .. } | GossipMessage::Ack { .. })
             && peer.features & FEATURE_KEY_PROOFS != 0
             && let Some(proof) = self.wireguard_keys.proof_for(&self.local, host)
         {
@@ -208,7 +208,7 @@ impl GossipTransport {
             IndirectPath::Stream(stream) => Some((RelayHop { to: stream.address(), source: None, tag: [0; 8] }, None)),
             IndirectPath::Relay(relay) => {
                 let hop = self.relay_hop(relay)?;
-                Some((hop, Some(RelayHeader { leg: Leg::ToRelay, tag: hop.tag, other: ShortId::of(host) })))
+                Some((hop, Some(RelayHeader { leg: RelayLeg::ToRelay, tag: hop.tag, other: ShortId::of(host) })))
             }
         }
     }
@@ -272,7 +272,7 @@ impl GossipTransport {
             others_reach_it: false,
             plain,
         });
-        let message = Message::Probe { nonce, plain };
+        let message = GossipMessage::Probe { nonce, plain };
         self.send_on(host, &message, to);
     }
 
@@ -509,47 +509,47 @@ impl GossipTransport {
 }
 
 /// The part of a message that an expired member needs to find an issuer and get a new certificate.
-fn needed_to_renew(message: &Message) -> Option<Message> {
+fn needed_to_renew(message: &GossipMessage) -> Option<GossipMessage> {
     const KINDS: [RecordKind; 5] =
         [RecordKind::AUTHORITY, RecordKind::CERTIFICATE, RecordKind::HOST, RecordKind::REACH, RecordKind::RECOVERY];
     match message {
-        Message::Records(records) => {
+        GossipMessage::Records(records) => {
             let needed: Vec<Record> =
                 records.iter().filter(|record| KINDS.contains(&record.key.kind)).cloned().collect();
-            (!needed.is_empty()).then_some(Message::Records(needed))
+            (!needed.is_empty()).then_some(GossipMessage::Records(needed))
         }
-        Message::Probe { .. }
-        | Message::Ack { .. }
-        | Message::IndirectAck { .. }
-        | Message::PathProbe { .. }
-        | Message::PathAck { .. }
-        | Message::Digest(_)
-        | Message::Versions { .. }
-        | Message::Want(_)
-        | Message::CertificateRequest { .. }
-        | Message::Certificate { .. }
-        | Message::ClockRequest { .. }
-        | Message::Clock { .. }
-        | Message::Leave => Some(message.clone()),
+        GossipMessage::Probe { .. }
+        | GossipMessage::Ack { .. }
+        | GossipMessage::IndirectAck { .. }
+        | GossipMessage::PathProbe { .. }
+        | GossipMessage::PathAck { .. }
+        | GossipMessage::Digest(_)
+        | GossipMessage::Versions { .. }
+        | GossipMessage::Want(_)
+        | GossipMessage::CertificateRequest { .. }
+        | GossipMessage::Certificate { .. }
+        | GossipMessage::ClockRequest { .. }
+        | GossipMessage::Clock { .. }
+        | GossipMessage::Leave => Some(message.clone()),
         _ => None,
     }
 }
 
 /// Packs records into as few messages as fit a datagram each.
-pub(super) fn record_messages(records: Vec<Record>) -> Vec<Message> {
+pub(super) fn record_messages(records: Vec<Record>) -> Vec<GossipMessage> {
     let mut messages = Vec::new();
     let mut part = Vec::new();
     let mut size = 2;
     for record in records {
         if size + record.encoded_len() > MAX_MESSAGE_BYTES && !part.is_empty() {
-            messages.push(Message::Records(std::mem::take(&mut part)));
+            messages.push(GossipMessage::Records(std::mem::take(&mut part)));
             size = 2;
         }
         size += record.encoded_len();
         part.push(record);
     }
     if !part.is_empty() {
-        messages.push(Message::Records(part));
+        messages.push(GossipMessage::Records(part));
     }
     messages
 }

@@ -16,7 +16,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::certificate::decode_certificate_body;
-use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, CaId, MemberRights, SignedCertificate};
 
 use super::config::GossipError;
 use super::local::LocalHost;
@@ -448,7 +448,8 @@ impl TrustState {
             None => self.certificate.as_ref(),
         };
         let has_issuer = statuses.iter().any(|(host, standing)| {
-            let is_issuer = certificate_of(host).is_some_and(|held| held.certificate.rights.contains(Rights::ISSUER));
+            let is_issuer =
+                certificate_of(host).is_some_and(|held| held.certificate.rights.contains(MemberRights::ISSUER));
             is_issuer && *standing != CertificateStatus::Expired && !is_gone(host)
         });
         let long_expired: BTreeSet<HostId> = (statuses.iter().map(|(host, _)| *host))
@@ -548,7 +549,7 @@ impl TrustState {
                 }
             })
         };
-        certificate.is_some_and(|held| held.certificate.rights.contains(Rights::POLICY))
+        certificate.is_some_and(|held| held.certificate.rights.contains(MemberRights::POLICY))
     }
 
     /// Whether a host may define services for the whole cluster.
@@ -604,7 +605,8 @@ impl TrustState {
         key: RecordKey,
         now: Instant,
     ) -> Option<ReissueSubject> {
-        if key.owner != self.local.host && !peers.get(&key.owner).is_some_and(|peer| peer.authority.has(Rights::ISSUER))
+        if key.owner != self.local.host
+            && !peers.get(&key.owner).is_some_and(|peer| peer.authority.has(MemberRights::ISSUER))
         {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Which record bodies are well formed.
 
-use overlay_wire::gossip::document::Shards;
-use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, Table};
+use overlay_wire::gossip::document::ShardLimits;
+use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, PublishedTable};
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
 use overlay_wire::gossip::{
     DefinitionsBody, HostBody, IdentitiesBody, NamesBody, NetworksBody, Record, RecordKind, RoutesBody, ServicesBody,
@@ -46,6 +46,6 @@ pub(super) fn is_valid_body(record: &Record) -> bool {
 }
 
 fn is_chunk<B, E>(record: &Record, decode: fn(&[u8]) -> Result<B, E>) -> bool {
-    Shards::of(record.key.kind).is_some_and(|most| usize::from(record.key.shard) < most.in_records)
+    ShardLimits::of(record.key.kind).is_some_and(|most| usize::from(record.key.shard) < most.in_records)
         && (record.is_withdrawal() || decode(&record.body).is_ok())
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::message::MAX_VERDICTS;
-use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind, RouteVerdict};
+use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
@@ -97,7 +97,7 @@ impl VerdictPoller {
             peer.verdicts.pause = (pause * 2).min(VERDICT_PAUSE.1);
             peer.verdicts.next_request = Some(now + pause);
             peer.verdicts.is_asked = true;
-            transport.send(host, &Message::VerdictRequest { version });
+            transport.send(host, &GossipMessage::VerdictRequest { version });
         }
         let unaware = self.unaware_members(&transport.peers);
         let next = unaware.iter().filter_map(|host| transport.peers.get(host)?.verdicts.next_request).min();
@@ -166,7 +166,7 @@ pub(super) fn answer_request(transport: &mut GossipTransport, store: &RecordStor
     let version = store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
     let mut entries = rib.verdicts(host);
     entries.truncate(MAX_VERDICTS);
-    transport.send(host, &Message::Verdicts { version, entries });
+    transport.send(host, &GossipMessage::Verdicts { version, entries });
 }
 
 /// The initial delay before a member that lacks our records is asked again: one push interval, or longer if there may

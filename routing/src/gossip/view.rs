@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, PlainStatus, QueryMessage, Record, RecordKey, TraceAnswer, TracedPacket};
-use overlay_wire::membership::{CaId, Regrant, Rights, SignedCertificate};
+use overlay_wire::membership::{CaId, MemberRights, RegrantRequest, SignedCertificate};
 use serde::{Deserialize, Serialize};
 
 use super::indirect_state::IndirectPath;
@@ -90,7 +90,7 @@ impl MemberAuthority {
 
     /// Whether a certificate names these rights, valid or not.
     #[must_use]
-    pub fn has(&self, rights: Rights) -> bool {
+    pub fn has(&self, rights: MemberRights) -> bool {
         self.certificate().is_some_and(|held| held.certificate.rights.contains(rights))
     }
 }
@@ -334,7 +334,7 @@ pub enum GossipEvent {
         /// The member that asks.
         host: HostId,
         /// The change.
-        request: Regrant,
+        request: RegrantRequest,
     },
     /// This host has a new certificate, which is already published. Save it.
     CertificateRenewed {
@@ -449,7 +449,11 @@ impl MemberView {
     /// The silence after which it is removed, if it is short-lived.
     #[must_use]
     pub fn ephemeral_timeout(&self) -> Option<Duration> {
-        self.authority.certificate()?.certificate.ephemeral_timeout().filter(|_| !self.authority.has(Rights::ISSUER))
+        self.authority
+            .certificate()?
+            .certificate
+            .ephemeral_timeout()
+            .filter(|_| !self.authority.has(MemberRights::ISSUER))
     }
 
     /// Whether it is known to run a release without this feature.

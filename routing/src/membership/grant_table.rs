@@ -9,9 +9,9 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_wire::definition::{Content, Key, Kind, Trial};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial};
 use overlay_wire::gossip::{Grant, GrantKind};
-use overlay_wire::membership::{Certificate, GrantAction, Regrant};
+use overlay_wire::membership::{Certificate, GrantAction, RegrantRequest};
 use overlay_wire::{HostId, Prefix};
 
 pub use self::difference::{CertificateSigner, GrantDifference, GrantRemedy};
@@ -31,7 +31,7 @@ pub struct GrantName {
 impl GrantName {
     /// Parses a key, which must be exactly what [`Self::key`] returns.
     #[must_use]
-    pub fn parse(key: &Key) -> Option<Self> {
+    pub fn parse(key: &DefinitionId) -> Option<Self> {
         let (prefix, member) = key.name.split_once(" to ")?;
         let name = Self { prefix: prefix.parse().ok()?, member: member.to_owned() };
         (overlay_wire::codec::is_name(member.as_bytes()) && name.key() == *key).then_some(name)
@@ -39,8 +39,8 @@ impl GrantName {
 
     /// Returns the definition's key.
     #[must_use]
-    pub fn key(&self) -> Key {
-        Key::new(Kind::GRANT, format!("{} to {}", self.prefix, self.member))
+    pub fn key(&self) -> DefinitionId {
+        DefinitionId::new(DefinitionKind::GRANT, format!("{} to {}", self.prefix, self.member))
     }
 }
 
@@ -48,7 +48,7 @@ impl GrantName {
 #[derive(Debug)]
 pub struct GrantTable {
     members: BTreeMap<HostId, MemberGrants>,
-    unreadable: Vec<Key>,
+    unreadable: Vec<DefinitionId>,
     now_ms: u64,
 }
 
@@ -77,7 +77,7 @@ impl GrantTable {
     ) -> Self {
         let mut by_member: BTreeMap<String, BTreeMap<Prefix, Arc<DefinitionEntry>>> = BTreeMap::new();
         let mut unreadable = Vec::new();
-        for entry in definitions.of_kind(Kind::GRANT) {
+        for entry in definitions.of_kind(DefinitionKind::GRANT) {
             let name = GrantName::parse(entry.key());
             if entry.text_at(now_ms).is_some_and(|text| name.is_none() || grantee(text).is_none()) {
                 unreadable.push(entry.key().clone());
@@ -96,13 +96,13 @@ impl GrantTable {
     }
 
     /// Returns the keys of all grants that members have, or are about to get.
-    pub fn keys(&self) -> impl Iterator<Item = Key> {
+    pub fn keys(&self) -> impl Iterator<Item = DefinitionId> {
         self.members.values().flat_map(|member| member.granted().into_iter().map(|prefix| member.key(prefix)))
     }
 
     /// Returns the definitions that this release cannot read. They change no certificate.
     #[must_use]
-    pub fn unreadable(&self) -> &[Key] {
+    pub fn unreadable(&self) -> &[DefinitionId] {
         &self.unreadable
     }
 
@@ -189,7 +189,7 @@ impl MemberGrants {
                 _ => version.version().at_ms,
             };
             differences.push(GrantDifference {
-                request: Regrant { member: self.host, serial: self.certificate.serial, prefix, action },
+                request: RegrantRequest { member: self.host, serial: self.certificate.serial, prefix, action },
                 version: Arc::clone(version),
                 in_force_since_ms,
                 signed_at,
@@ -198,11 +198,11 @@ impl MemberGrants {
         differences
     }
 
-    fn trial(&self, prefix: Prefix, now_ms: u64) -> Option<&Trial> {
+    fn trial(&self, prefix: Prefix, now_ms: u64) -> Option<&EntryTrial> {
         self.versions.get(&prefix)?.trial_at(now_ms)
     }
 
-    fn key(&self, prefix: Prefix) -> Key {
+    fn key(&self, prefix: Prefix) -> DefinitionId {
         GrantName { prefix, member: self.certificate.name.clone() }.key()
     }
 

@@ -25,7 +25,7 @@ use overlay_wire::gossip::names::is_label;
 use overlay_wire::membership::certificate::MAX_PREFIX_COUNT;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{
-    CaId, Certificate, ClusterSettings, EPHEMERAL_LABEL, Serial, SignedCertificate, TokenId,
+    CaId, Certificate, ClusterSettings, EPHEMERAL_LABEL, SerialNumber, SignedCertificate, TokenId,
 };
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
@@ -57,7 +57,7 @@ pub struct TokenView {
     /// The parameters it was created with.
     pub request: TokenRequest,
     /// The hosts that redeemed it, with the serials of their certificates.
-    pub redeemed: BTreeMap<HostId, Serial>,
+    pub redeemed: BTreeMap<HostId, SerialNumber>,
 }
 
 /// A change that takes effect only after it is saved; see [`Issuer::commit`].
@@ -581,8 +581,8 @@ fn is_host_name(text: &str) -> bool {
     is_label(text) && !text.contains('_')
 }
 
-fn take_serial(next: &mut LedgerState) -> Result<Serial, IssuerError> {
-    let serial = Serial::new(next.slots.0.into(), next.next_serial).ok_or(IssuerError::Full("serial numbers"))?;
+fn take_serial(next: &mut LedgerState) -> Result<SerialNumber, IssuerError> {
+    let serial = SerialNumber::new(next.slots.0.into(), next.next_serial).ok_or(IssuerError::Full("serial numbers"))?;
     next.next_serial += 1;
     Ok(serial)
 }

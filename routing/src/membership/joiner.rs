@@ -8,7 +8,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::body::MAX_NAME_BYTES;
 use overlay_wire::gossip::codec::is_name;
 use overlay_wire::gossip::envelope::{Envelope, join_header};
-use overlay_wire::membership::{Admission, JoinAnswer, JoinContent, JoinRefusal, Rights};
+use overlay_wire::membership::{JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, MemberRights};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -26,7 +26,7 @@ use crate::transmit::Transmit;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinEvent {
     /// The host is a member.
-    Admitted(Box<Admission>),
+    Admitted(Box<JoinAdmission>),
     /// The issuer refuses it.
     Refused(JoinRefusal),
     /// Nobody answered in time.
@@ -192,7 +192,7 @@ impl Joiner {
     }
 
     /// The authority must be the one in the token, the certificate ours, and the issuer the one in the token.
-    fn matches_token(&self, admission: &Admission) -> bool {
+    fn matches_token(&self, admission: &JoinAdmission) -> bool {
         let Ok(ca) = IdentityPublic::from_bytes(&admission.ca) else { return false };
         if ca_id(&ca) != self.token.ca {
             return false;
@@ -207,7 +207,7 @@ impl Joiner {
         let subject = |certificate| verify_certificate(certificate, &cluster, &trusted).ok();
         subject(&admission.certificate) == Some(self.identity)
             && subject(&admission.issuer) == Some(self.token.issuer)
-            && admission.issuer.certificate.rights.contains(Rights::ISSUER)
+            && admission.issuer.certificate.rights.contains(MemberRights::ISSUER)
     }
 
     fn transcript(&self) -> JoinTranscript<'_> {

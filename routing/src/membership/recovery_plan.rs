@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_wire::HostId;
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 
 use crate::past_member::PastMember;
 
@@ -69,7 +69,7 @@ impl RecoveryPlan {
 
         let mut plan = Self::default();
         for member in members {
-            let is_issuer = member.certificate.certificate.rights.contains(Rights::ISSUER);
+            let is_issuer = member.certificate.certificate.rights.contains(MemberRights::ISSUER);
             let is_kept = requested.contains(&member.host) || member.admitted_at.is_none() && !is_issuer;
             if member.host == own {
                 plan.own = Some(member);

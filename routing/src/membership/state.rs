@@ -10,7 +10,9 @@ use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::codec::{DecodeError, Reader, put_name, put_prefix};
 use overlay_wire::membership::certificate::{grants, labels, put_grants, put_labels};
 use overlay_wire::membership::join::{certificate, put_certificate};
-use overlay_wire::membership::{CaId, ClusterSettings, Labels, Rights, Serial, SignedCertificate, TokenId};
+use overlay_wire::membership::{
+    CaId, ClusterSettings, MemberLabels, MemberRights, SerialNumber, SignedCertificate, TokenId,
+};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
@@ -43,9 +45,9 @@ pub struct TokenRequest {
     /// How long it may be redeemed.
     pub ttl_secs: u64,
     /// Labels of the hosts it admits.
-    pub labels: Labels,
+    pub labels: MemberLabels,
     /// Their rights.
-    pub rights: Rights,
+    pub rights: MemberRights,
     /// The name of the one host it admits; `None`: the joiner chooses.
     pub name: Option<String>,
     /// The subnets for the single host it admits, one per family. A family not listed gets a subnet from the slice.
@@ -74,7 +76,7 @@ pub(super) struct TokenEntry {
     pub(super) expires: u64,
     pub(super) is_revoked: bool,
     pub(super) request: TokenRequest,
-    pub(super) redeemed: BTreeMap<HostId, Serial>,
+    pub(super) redeemed: BTreeMap<HostId, SerialNumber>,
 }
 
 /// Everything an issuer knows.
@@ -256,14 +258,14 @@ fn token(reader: &mut Reader<'_>) -> Result<(TokenId, TokenEntry), DecodeError> 
     let uses = reader.u32("uses")?;
     let ttl_secs = reader.u64("lifetime")?;
     let labels = labels(reader)?;
-    let rights = Rights(reader.u16("rights")?);
+    let rights = MemberRights(reader.u16("rights")?);
     let name = match flag(reader, "name")? {
         true => Some(reader.name("name", overlay_wire::gossip::body::MAX_NAME_BYTES)?),
         false => None,
     };
     let subnets = list(reader, |reader| reader.prefix("subnet"))?;
     let allow: Vec<Grant> = grants(reader)?;
-    let redeemed = list(reader, |reader| Ok((reader.host_id("host")?, Serial(reader.u64("serial")?))))?;
+    let redeemed = list(reader, |reader| Ok((reader.host_id("host")?, SerialNumber(reader.u64("serial")?))))?;
     let request = TokenRequest { uses, ttl_secs, labels, rights, name, subnets, allow };
     let redeemed = redeemed.into_iter().collect();
     Ok((id, TokenEntry { ca, secret_digest, uses_left, expires, is_revoked, request, redeemed }))

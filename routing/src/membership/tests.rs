@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::Record;
 use overlay_wire::gossip::envelope::MAX_SENT_BYTES;
 use overlay_wire::membership::{
-    AuthorityBody, ClusterSettings, JoinRefusal, Labels, Rights, SignedCertificate, TokenId,
+    AuthorityBody, ClusterSettings, JoinRefusal, MemberLabels, MemberRights, SignedCertificate, TokenId,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
@@ -55,8 +55,8 @@ fn request(uses: u32) -> TokenRequest {
     TokenRequest {
         uses,
         ttl_secs: 3600,
-        labels: Labels::from([("role".into(), "web".into())]),
-        rights: Rights::NONE,
+        labels: MemberLabels::from([("role".into(), "web".into())]),
+        rights: MemberRights::NONE,
         name: None,
         subnets: Vec::new(),
         allow: Vec::new(),
@@ -86,7 +86,7 @@ impl Bench {
     fn new(pool: &[&str]) -> Self {
         let mut issuer = Issuer::found(CaKey::from_bytes(&[0xca; 32]), config(pool)).expect("valid settings");
         let identity = key(200);
-        let rights = TokenRequest { rights: Rights::ISSUER | Rights::POLICY, ..request(1) };
+        let rights = TokenRequest { rights: MemberRights::ISSUER | MemberRights::POLICY, ..request(1) };
         let pending = issuer.admit(&identity.public(), "first", &rights, NOW).expect("room");
         let certificate = issuer.commit(pending).expect("fresh");
         let names = BTreeMap::from([("first".to_owned(), identity.host_id())]);
@@ -460,7 +460,7 @@ fn renewal_keeps_everything_but_serial_and_validity() {
     };
     assert_eq!(renewed.certificate, expected);
     let mut forged = held.clone();
-    forged.certificate.rights = Rights::POLICY;
+    forged.certificate.rights = MemberRights::POLICY;
     assert_eq!(bench.issuer.renew(&forged, later).err(), Some(IssuerError::Unknown));
     let pending = bench.issuer.revoke(key(1).host_id()).expect("room");
     bench.issuer.commit(pending).expect("fresh");
@@ -666,7 +666,7 @@ fn settings_and_requests_that_make_no_sense_are_refused() {
     assert!(matches!(invite(TokenRequest { name: Some("X".into()), ..request(1) }), Err(IssuerError::Request(_))));
     assert!(invite(TokenRequest { subnets: vec![prefix("10.43.0.0/24")], ..request(1) }).is_err());
     let long = "v".repeat(31);
-    let labels: Labels = (0..8).map(|n| (format!("{n}{}", "k".repeat(30)), long.clone())).collect();
+    let labels: MemberLabels = (0..8).map(|n| (format!("{n}{}", "k".repeat(30)), long.clone())).collect();
     assert!(matches!(invite(TokenRequest { labels, ..request(1) }), Err(IssuerError::Body(_))), "it would not fit");
 }
 

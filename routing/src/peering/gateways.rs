@@ -66,7 +66,7 @@ impl ServiceGateway {
 mod tests {
     use std::collections::BTreeSet;
 
-    use overlay_wire::membership::{CaId, Rights, Serial};
+    use overlay_wire::membership::{CaId, MemberRights, SerialNumber};
 
     use super::*;
 
@@ -75,7 +75,7 @@ mod tests {
     }
 
     fn gateway(number: u8, labels: &[(&str, &str)]) -> Option<ServiceGateway> {
-        let serial = Serial::new(0, 1).unwrap();
+        let serial = SerialNumber::new(0, 1).unwrap();
         let certificate = Certificate {
             ca: CaId([0; 16]),
             identity: [number; 32],
@@ -87,7 +87,7 @@ mod tests {
                 .to_vec(),
             max_prefixes: 8,
             labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-            rights: Rights::NONE,
+            rights: MemberRights::NONE,
             not_before: 0,
             not_after: 1,
         };

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use blake2::{Blake2s256, Digest as _};
-use overlay_wire::definition::{Branch, Content, Key, Kind, Version};
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, DefinitionVersion, VersionBranch};
+use overlay_wire::membership::{PolicyDocument, RevisionOrigin};
 
 use super::{ClusterPolicy, PastPolicy};
 use crate::definitions::{DefinitionEntry, Definitions, TrialStage, TrialVerdict};
@@ -17,14 +17,14 @@ pub(crate) const NO_POLICY: &str = "overlay policy 1\nmade rollback 0\nrules non
 
 /// Returns the policy's key.
 #[must_use]
-pub fn key() -> Key {
-    Key::new(Kind::POLICY, "")
+pub fn key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::POLICY, "")
 }
 
 /// Returns the shadow policy's key.
 #[must_use]
-pub fn shadow_key() -> Key {
-    Key::new(Kind::SHADOW_POLICY, "")
+pub fn shadow_key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SHADOW_POLICY, "")
 }
 
 /// Returns the shadow policy's revision, which is the time of its writing in Unix milliseconds, and its text.
@@ -86,9 +86,11 @@ pub fn rules(content: &Content) -> Option<String> {
 pub fn verdict_content(entry: &DefinitionEntry, verdict: TrialVerdict) -> Option<Content> {
     let PolicyDocument { rules, trial, .. } = PolicyDocument::parse(&read(entry).text).ok()?;
     let (made, rules) = match (verdict, trial?.previous) {
-        (TrialVerdict::Confirm, _) => (PolicyMade::Confirmed(entry.version().rank), rules),
-        (TrialVerdict::Rollback, Some(previous)) => (PolicyMade::RolledBack(previous.revision), Some(previous.rules)),
-        (TrialVerdict::Rollback, None) => (PolicyMade::RolledBack(0), None),
+        (TrialVerdict::Confirm, _) => (RevisionOrigin::Confirmed(entry.version().rank), rules),
+        (TrialVerdict::Rollback, Some(previous)) => {
+            (RevisionOrigin::RolledBack(previous.revision), Some(previous.rules))
+        }
+        (TrialVerdict::Rollback, None) => (RevisionOrigin::RolledBack(0), None),
     };
     Some(content(&PolicyDocument { made, rules, trial: None }.emit().ok()?))
 }
@@ -118,8 +120,8 @@ pub fn overwritten_revisions(definitions: &Definitions, history: &[PastPolicy]) 
 }
 
 /// Counts the revisions that one version includes and another does not.
-fn unknown_changes(loser: &Version, winner: &Version) -> u64 {
-    let unknown = |branch: &Branch| {
+fn unknown_changes(loser: &DefinitionVersion, winner: &DefinitionVersion) -> u64 {
+    let unknown = |branch: &VersionBranch| {
         let known = winner.history.iter().find(|known| known.id == branch.id).map_or(0, |known| known.length);
         let is_trial = TrialStage::of(*branch).is_some();
         if is_trial { u64::from(known == 0) } else { u64::from(branch.length.saturating_sub(known)) }

@@ -29,7 +29,7 @@ fn take(tracker: &mut PolicyTracker, now: Instant) {
 /// A tracker with revision 1, `default open`, not on trial.
 fn with_first(now: Instant) -> PolicyTracker {
     let mut tracker = PolicyTracker::default();
-    let draft = tracker.draft(PolicyMade::Applied, rules("default open"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default open"), None, NOW);
     tracker.handle_policy(policy(1, &draft), NOW, now);
     take(&mut tracker, now);
     tracker
@@ -48,13 +48,13 @@ fn newest_counts_once_it_is_in_force() {
     let now = Instant::now();
     let mut tracker = PolicyTracker::default();
     assert_eq!((tracker.status(), tracker.poll_rules()), (None, None));
-    let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), None, NOW);
     tracker.handle_policy(policy(4, &draft), NOW, now);
     assert_eq!(tracker.status(), None, "it is still being tried");
     take(&mut tracker, now);
     assert_eq!(active(&tracker), (4, Some("default deny\n")));
     assert_eq!(outcome(&tracker), Some(PolicyOutcome::Applied));
-    let draft = tracker.draft(PolicyMade::Applied, rules("default open"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default open"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW, now);
     assert_eq!(tracker.poll_rules(), None, "older ones change nothing");
 }
@@ -64,13 +64,13 @@ fn trial_lapses_by_the_own_clock_and_a_confirmation_keeps_it() {
     let now = Instant::now();
     for confirmed in [false, true] {
         let mut tracker = with_first(now);
-        let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
         tracker.handle_policy(policy(2, &draft), NOW, now);
         take(&mut tracker, now);
         assert_eq!(active(&tracker), (2, Some("default deny\n")));
         assert_eq!(tracker.poll_timeout(), Some(now + seconds(60)));
         if confirmed {
-            let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
+            let draft = tracker.draft(RevisionOrigin::Confirmed(2), rules("default deny"), None, NOW);
             tracker.handle_policy(policy(3, &draft), NOW + 30, now + seconds(30));
             take(&mut tracker, now);
         }
@@ -95,7 +95,7 @@ fn trial_lapses_by_the_own_clock_and_a_confirmation_keeps_it() {
 #[test]
 fn host_that_was_away_goes_back_to_rules_it_never_saw_and_tries_nothing_old() {
     let now = Instant::now();
-    let draft = with_first(now).draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
+    let draft = with_first(now).draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
     // (how late, what is tried, what is active in the end)
     for (late, tried) in [(0, true), (59, true), (60, false), (100_000, false)] {
         let mut tracker = PolicyTracker::default();
@@ -116,7 +116,7 @@ fn host_that_was_away_goes_back_to_rules_it_never_saw_and_tries_nothing_old() {
 fn trial_of_the_first_policy_goes_back_to_none() {
     let now = Instant::now();
     let mut tracker = PolicyTracker::default();
-    let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(5), NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(5), NOW);
     tracker.handle_policy(policy(1, &draft), NOW, now);
     take(&mut tracker, now);
     assert!(tracker.handle_timeout(NOW + 5, now + seconds(5)));
@@ -129,7 +129,7 @@ fn trial_after_a_trial_goes_back_to_what_was_proven() {
     let now = Instant::now();
     let mut tracker = with_first(now);
     for revision in [2, 3] {
-        let draft = tracker.draft(PolicyMade::Applied, rules(&format!("default deny # {revision}")), Some(10), NOW);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules(&format!("default deny # {revision}")), Some(10), NOW);
         tracker.handle_policy(policy(revision, &draft), NOW, now);
         take(&mut tracker, now);
         assert_eq!(active(&tracker).0, revision);
@@ -138,7 +138,7 @@ fn trial_after_a_trial_goes_back_to_what_was_proven() {
     take(&mut tracker, now);
     assert_eq!(active(&tracker), (1, Some("default open\n")));
     // The same applies if the previous trial has already lapsed.
-    let draft = tracker.draft(PolicyMade::Applied, rules("default members"), Some(10), NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default members"), Some(10), NOW);
     assert_eq!(draft.trial.and_then(|trial| trial.previous).map(|previous| previous.revision), Some(1));
 }
 
@@ -156,13 +156,13 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
         assert!(!status.reason.is_empty());
         assert_eq!(active(&tracker), (1, Some("default open\n")));
         // The next good revision is applied.
-        let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), None, NOW);
         tracker.handle_policy(policy(3, &draft), NOW, now);
         take(&mut tracker, now);
         assert_eq!((active(&tracker).0, outcome(&tracker)), (3, Some(PolicyOutcome::Applied)));
     }
     let mut tracker = with_first(now);
-    let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), None, NOW);
     tracker.handle_policy(policy(2, &draft), NOW, now);
     let desired = tracker.poll_rules().expect("readable");
     tracker.handle_outcome(desired.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
@@ -179,7 +179,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     let now = Instant::now();
     let on_trial = || {
         let mut tracker = with_first(now);
-        let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
         tracker.handle_policy(policy(2, &draft), NOW, now);
         take(&mut tracker, now);
         assert_eq!(active(&tracker).0, 2);
@@ -199,7 +199,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     }
     // The system refuses it, and then refuses the rollback too.
     let mut tracker = on_trial();
-    let draft = tracker.draft(PolicyMade::Applied, rules("default members"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default members"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));
     let refuse = |tracker: &mut PolicyTracker, revision, at| {
         let tried = tracker.poll_rules().expect("something to try");
@@ -219,7 +219,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     assert_eq!((active(&tracker).0, tracker.poll_timeout()), (3, None));
     // The trial ends while the next revision is still being applied.
     let mut tracker = on_trial();
-    let draft = tracker.draft(PolicyMade::Applied, rules("default members"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default members"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 59, now + seconds(59));
     let tried = tracker.poll_rules().expect("something to try");
     assert!(!tracker.handle_timeout(NOW + 60, now + seconds(60)), "nothing is given up if it is taken");
@@ -230,7 +230,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     assert_eq!(active(&tracker).0, 1);
     // A confirmed trial stays active, whether or not the confirmation can be applied.
     let mut tracker = on_trial();
-    let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Confirmed(2), rules("default deny"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));
     refuse(&mut tracker, 3, 50);
     assert!(!tracker.handle_timeout(NOW + 60, now + seconds(60)));
@@ -243,7 +243,7 @@ fn lapse_into_rules_that_cannot_be_read_takes_the_own_last_ones() {
     let mut tracker = with_first(now);
     let previous = Some(PreviousPolicy { revision: 2, rules: "zone dmz\n".to_owned() });
     let trial = Some(PolicyTrial { seconds: 10, written: NOW, previous });
-    let document = PolicyDocument { made: PolicyMade::Applied, rules: rules("default deny"), trial };
+    let document = PolicyDocument { made: RevisionOrigin::Applied, rules: rules("default deny"), trial };
     tracker.handle_policy(policy(3, &document), NOW, now);
     take(&mut tracker, now);
     assert_eq!(active(&tracker).0, 3);
@@ -256,7 +256,7 @@ fn lapse_into_rules_that_cannot_be_read_takes_the_own_last_ones() {
 fn restart_keeps_rules_history_and_what_is_left_of_a_trial() {
     let now = Instant::now();
     let mut tracker = with_first(now);
-    let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
     tracker.handle_policy(policy(2, &draft), NOW, now);
     take(&mut tracker, now);
     let saved = tracker.save();
@@ -283,12 +283,12 @@ fn history_is_bounded_and_of_two_texts_of_one_revision_the_one_that_counts() {
     let now = Instant::now();
     let mut tracker = PolicyTracker::default();
     for revision in 1..=40 {
-        let draft = tracker.draft(PolicyMade::Applied, rules(&format!("default deny # {revision}")), None, NOW);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules(&format!("default deny # {revision}")), None, NOW);
         tracker.handle_policy(policy(revision, &draft), NOW, now);
     }
     let revisions: Vec<u64> = tracker.history().iter().map(|past| past.revision).collect();
     assert_eq!(revisions, (25..=40).collect::<Vec<u64>>());
-    let draft = tracker.draft(PolicyMade::Applied, rules("default open"), None, NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default open"), None, NOW);
     let mut other = policy(40, &draft);
     other.hash = [255; 32];
     tracker.handle_policy(other, NOW, now);
@@ -304,7 +304,7 @@ fn history_above_4_mib_loses_its_oldest_revision() {
         let (mut tracker, now) = (PolicyTracker::default(), Instant::now());
         let sizes = [512 * 1024; 7].into_iter().chain([512 * 1024 - DEFAULT.len() + extra, DEFAULT.len()]);
         for (revision, bytes) in (1..).zip(sizes) {
-            let draft = tracker.draft(PolicyMade::Applied, Some(longest[..bytes].to_owned()), None, NOW);
+            let draft = tracker.draft(RevisionOrigin::Applied, Some(longest[..bytes].to_owned()), None, NOW);
             tracker.handle_policy(policy(revision, &draft), NOW, now);
         }
         (tracker.history()[0].revision, tracker.history().len())
@@ -316,13 +316,13 @@ fn history_above_4_mib_loses_its_oldest_revision() {
 fn writers_take_over_what_is_settled_alike_and_no_trial() {
     let now = Instant::now();
     let mut tracker = with_first(now);
-    let adopted = PolicyDocument { made: PolicyMade::Confirmed(1), rules: rules("default open"), trial: None };
+    let adopted = PolicyDocument { made: RevisionOrigin::Confirmed(1), rules: rules("default open"), trial: None };
     assert_eq!(tracker.adoption(), Some(adopted));
-    let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
+    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
     tracker.handle_policy(policy(2, &draft), NOW, now);
     assert_eq!(tracker.adoption(), None);
     tracker.handle_timeout(NOW + 60, now + seconds(60));
-    let adopted = PolicyDocument { made: PolicyMade::RolledBack(1), rules: rules("default open"), trial: None };
+    let adopted = PolicyDocument { made: RevisionOrigin::RolledBack(1), rules: rules("default open"), trial: None };
     assert_eq!(tracker.adoption(), Some(adopted));
 }
 
@@ -331,7 +331,7 @@ fn revision_that_cannot_have_been_reached_gives_way_to_any_other() {
     let now = Instant::now();
     let mut tracker = PolicyTracker::default();
     let publish = |tracker: &mut PolicyTracker, revision: u64, word: &str, unix: u64| {
-        let draft = tracker.draft(PolicyMade::Applied, rules(word), None, unix);
+        let draft = tracker.draft(RevisionOrigin::Applied, rules(word), None, unix);
         tracker.handle_policy(policy(revision, &draft), unix, now);
         take(tracker, now);
         active(tracker).0

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_wire::gossip::{Grant, GrantKind, RouteAnnouncement};
-use overlay_wire::membership::Serial;
+use overlay_wire::membership::SerialNumber;
 use overlay_wire::{HostId, Prefix};
 
 use super::{ClaimRefusal, ClaimSource, ConflictRule, MAX_PREFIXES_PER_OWNER, Rib, RouteClaim};
@@ -77,7 +77,7 @@ pub enum ClaimAuthority {
     /// A certificate.
     Certificate {
         /// The serial of the member's first certificate.
-        admitted: Serial,
+        admitted: SerialNumber,
         /// How many prefixes it may claim.
         max_prefixes: usize,
         /// Set while the certificate is outside its validity period: the pool prefixes that the member may keep.
@@ -91,7 +91,7 @@ impl ClaimAuthority {
     }
 
     /// The tie-breaker between equally strong grants: configured members first, then by first serial.
-    fn seniority(&self) -> Option<Serial> {
+    fn seniority(&self) -> Option<SerialNumber> {
         match self {
             Self::Static => None,
             Self::Certificate { admitted, .. } => Some(*admitted),
@@ -187,7 +187,7 @@ impl ClaimsInUse {
 }
 
 /// The total order in which claims are processed.
-fn rank(claim: &RouteClaim) -> (u8, Option<GrantKind>, Option<Serial>, PrefixOwner, Prefix, ClaimSource) {
+fn rank(claim: &RouteClaim) -> (u8, Option<GrantKind>, Option<SerialNumber>, PrefixOwner, Prefix, ClaimSource) {
     let kind = claim.grant.map(|grant| grant.kind());
     let class = match (claim.owner, claim.grant.map(|grant| grant.kind())) {
         (PrefixOwner::Local, _) if claim.source == ClaimSource::OwnAnnouncement => 6,
@@ -347,6 +347,6 @@ fn is_out_of_time(authority: &Option<ClaimAuthority>) -> bool {
     authority.as_ref().is_some_and(ClaimAuthority::is_expired)
 }
 
-fn seniority(authority: &Option<ClaimAuthority>) -> Option<Serial> {
+fn seniority(authority: &Option<ClaimAuthority>) -> Option<SerialNumber> {
     authority.as_ref().and_then(ClaimAuthority::seniority)
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_wire::gossip::{Grant, RouteAnnouncement};
-use overlay_wire::membership::Serial;
+use overlay_wire::membership::SerialNumber;
 use overlay_wire::{HostId, Prefix};
 use proptest::prelude::*;
 
@@ -72,7 +72,7 @@ fn explicit_grant_beats_pool_grant_whatever_the_lengths() {
 
 fn certified(n: u8, serial: u64, expired: Option<&[&str]>, allow: &[&str], claims: &[&str]) -> MemberClaims {
     let authority = ClaimAuthority::Certificate {
-        admitted: Serial(serial),
+        admitted: SerialNumber(serial),
         max_prefixes: 64,
         expired: expired.map(|kept| kept.iter().map(|text| prefix(text)).collect()),
     };

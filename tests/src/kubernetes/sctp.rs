@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::netns;
 use overlay_wire::crc32c;
-use overlay_wire::packet::{Sctp, protocol};
+use overlay_wire::packet::{SctpHeader, protocol};
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -61,16 +61,16 @@ impl Drop for Server {
 fn answer(socket: &UdpSocket, packet: &Packet) -> io::Result<()> {
     let asked = packet.header;
     let (chunk, tag, value) = match (asked.chunk, packet.value.first_chunk()) {
-        (Sctp::INIT, Some(tag)) if asked.is_init() => {
+        (SctpHeader::INIT, Some(tag)) if asked.is_init() => {
             let tag = u32::from_be_bytes(*tag);
             let cookie = parameter(STATE_COOKIE, packet.from.to_string().as_bytes());
-            (Sctp::INIT_ACK, tag, [fixed_part(!tag), cookie].concat())
+            (SctpHeader::INIT_ACK, tag, [fixed_part(!tag), cookie].concat())
         }
-        (Sctp::COOKIE_ECHO, _) => (Sctp::COOKIE_ACK, !asked.tag, Vec::new()),
-        (Sctp::HEARTBEAT, _) => (HEARTBEAT_ACK, !asked.tag, packet.value.clone()),
+        (SctpHeader::COOKIE_ECHO, _) => (SctpHeader::COOKIE_ACK, !asked.tag, Vec::new()),
+        (SctpHeader::HEARTBEAT, _) => (HEARTBEAT_ACK, !asked.tag, packet.value.clone()),
         _ => return Ok(()),
     };
-    let header = Sctp { src_port: asked.dst_port, dst_port: asked.src_port, tag, chunk, chunk_flags: 0 };
+    let header = SctpHeader { src_port: asked.dst_port, dst_port: asked.src_port, tag, chunk, chunk_flags: 0 };
     socket.send_to(&header.to_bytes(&value), (packet.from, 0)).map(drop)
 }
 
@@ -102,23 +102,23 @@ impl Association {
         // In IPv6 a raw socket learns the path MTU only if it is connected.
         socket.connect((to.ip(), 0)).with_context(|| format!("finding a route to {to}"))?;
         let mut own = Association { socket, to, port, tag, timeout, seen_as: None };
-        let accepted = own.exchange(Sctp::INIT, &fixed_part(tag), Sctp::INIT_ACK)?;
+        let accepted = own.exchange(SctpHeader::INIT, &fixed_part(tag), SctpHeader::INIT_ACK)?;
         let cookie = accepted.get(FIXED_LEN + 4..).context("an INIT ACK without a cookie")?;
         own.seen_as = Some(std::str::from_utf8(cookie)?.parse()?);
-        own.exchange(Sctp::COOKIE_ECHO, cookie, Sctp::COOKIE_ACK)?;
+        own.exchange(SctpHeader::COOKIE_ECHO, cookie, SctpHeader::COOKIE_ACK)?;
         Ok(own)
     }
 
     /// Sends a heartbeat with this many bytes, which the server returns. The kernel sends a large one in fragments.
     pub fn heartbeat(&self, bytes: usize) -> Result<()> {
         let info = parameter(HEARTBEAT_INFO, &Vec::from_iter((0..bytes).map(|at| at as u8)));
-        ensure!(self.exchange(Sctp::HEARTBEAT, &info, HEARTBEAT_ACK)? == info, "another heartbeat came back");
+        ensure!(self.exchange(SctpHeader::HEARTBEAT, &info, HEARTBEAT_ACK)? == info, "another heartbeat came back");
         Ok(())
     }
 
     fn send(&self, chunk: u8, value: &[u8]) -> io::Result<usize> {
-        let tag = if chunk == Sctp::INIT { 0 } else { !self.tag };
-        let header = Sctp { src_port: self.port, dst_port: self.to.port(), tag, chunk, chunk_flags: 0 };
+        let tag = if chunk == SctpHeader::INIT { 0 } else { !self.tag };
+        let header = SctpHeader { src_port: self.port, dst_port: self.to.port(), tag, chunk, chunk_flags: 0 };
         self.socket.send_to(&header.to_bytes(value), (self.to.ip(), 0))
     }
 
@@ -128,9 +128,10 @@ impl Association {
         self.send(chunk, value).with_context(|| format!("sending SCTP to {to}"))?;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             let Some(Packet { from, header, value }) = receive(&self.socket, left) else { continue };
-            let tag = if header.is_last() && header.chunk_flags == Sctp::REFLECTED { !self.tag } else { self.tag };
+            let tag =
+                if header.is_last() && header.chunk_flags == SctpHeader::REFLECTED { !self.tag } else { self.tag };
             if (from, header.src_port, header.dst_port, header.tag) == (to.ip(), to.port(), self.port, tag) {
-                ensure!(header.chunk != Sctp::ABORT, "{to} answered with an ABORT");
+                ensure!(header.chunk != SctpHeader::ABORT, "{to} answered with an ABORT");
                 ensure!(header.chunk == expected, "{to} answered chunk {chunk} with chunk {}", header.chunk);
                 return Ok(value);
             }
@@ -142,7 +143,7 @@ impl Association {
 impl Drop for Association {
     fn drop(&mut self) {
         if self.seen_as.is_some() {
-            let _ = self.send(Sctp::ABORT, &[]);
+            let _ = self.send(SctpHeader::ABORT, &[]);
         }
     }
 }
@@ -150,7 +151,7 @@ impl Drop for Association {
 /// A packet with a right checksum, and its first chunk.
 struct Packet {
     from: IpAddr,
-    header: Sctp,
+    header: SctpHeader,
     value: Vec<u8>,
 }
 
@@ -166,11 +167,11 @@ fn receive(socket: &UdpSocket, timeout: Duration) -> Option<Packet> {
     let (len, from) = socket.recv_from(&mut buffer).ok()?;
     // A raw socket gets the IP header only in IPv4.
     let start = if from.is_ipv4() { usize::from(buffer[0] & 0x0f) * 4 } else { 0 };
-    let bytes = buffer.get(start..len).filter(|bytes| bytes.len() >= Sctp::MIN_LEN && crc32c::verify(bytes))?;
+    let bytes = buffer.get(start..len).filter(|bytes| bytes.len() >= SctpHeader::MIN_LEN && crc32c::verify(bytes))?;
     let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let tag = u32::from(word(4)) << 16 | u32::from(word(6));
-    let header = Sctp { src_port: word(0), dst_port: word(2), tag, chunk: bytes[12], chunk_flags: bytes[13] };
-    let value = bytes.get(Sctp::MIN_LEN..Sctp::HEADER_LEN + usize::from(word(14)))?.to_vec();
+    let header = SctpHeader { src_port: word(0), dst_port: word(2), tag, chunk: bytes[12], chunk_flags: bytes[13] };
+    let value = bytes.get(SctpHeader::MIN_LEN..SctpHeader::HEADER_LEN + usize::from(word(14)))?.to_vec();
     Some(Packet { from: from.ip(), header, value })
 }
 

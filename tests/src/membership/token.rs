@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use overlay_routing::membership::JoinEvent;
-use overlay_wire::membership::{Admission, JoinRefusal};
+use overlay_wire::membership::{JoinAdmission, JoinRefusal};
 use std::collections::BTreeSet;
 
 use super::{Bound, Figure, Run};
@@ -51,7 +51,7 @@ fn ask_all(certified: &Certified, token: &str, count: usize, name: &str) -> Resu
     Ok(ended)
 }
 
-fn admission(event: &JoinEvent) -> Option<&Admission> {
+fn admission(event: &JoinEvent) -> Option<&JoinAdmission> {
     match event {
         JoinEvent::Admitted(admission) => Some(admission),
         _ => None,

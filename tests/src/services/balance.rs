@@ -1,7 +1,7 @@
 //! Whether connections are spread as each algorithm promises.
 
 use anyhow::{Result, ensure};
-use overlay_dataplane::service::{Algorithm, Backend, Frontend, FrontendOptions};
+use overlay_dataplane::service::{Backend, BalancingAlgorithm, Frontend, FrontendOptions};
 use overlay_netns_harness::wait_for;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ fn moved(count: u16) -> f64 {
         (1..=count).filter(|n| Some(*n) != without).map(one).collect::<Vec<_>>()
     };
     let table = |without| {
-        let options = FrontendOptions { algorithm: Algorithm::SourceHash, ..FrontendOptions::default() };
+        let options = FrontendOptions { algorithm: BalancingAlgorithm::SourceHash, ..FrontendOptions::default() };
         Frontend::new("web".into(), ([10, 96, 0, 9], 80).into(), 6, &options, backends(without), Arc::default())
     };
     let whole = table(None);

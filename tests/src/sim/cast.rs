@@ -10,8 +10,10 @@ use overlay_wire::gossip::body::{
     FEATURE_INDIRECT_PATHS, FEATURE_LABEL_REQUESTS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
 };
 use overlay_wire::kubernetes::NODE_LABEL;
-use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
-use overlay_wire::neighbour::Mac;
+use overlay_wire::membership::{
+    CaId, Certificate, ClusterSettings, MemberLabels, MemberRights, SerialNumber, SignedCertificate,
+};
+use overlay_wire::neighbour::MacAddress;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 use rand_chacha::ChaCha8Rng;
@@ -40,9 +42,9 @@ pub(crate) fn address(index: usize) -> SocketAddr {
 }
 
 /// A host's hardware address on the LAN that all share.
-pub(crate) fn mac(index: usize) -> Mac {
+pub(crate) fn mac(index: usize) -> MacAddress {
     let [high, low] = (index as u16).to_be_bytes();
-    Mac([2, 0, 0, 0, high, low])
+    MacAddress([2, 0, 0, 0, high, low])
 }
 
 /// The address of one of a host's containers.
@@ -148,20 +150,20 @@ pub(crate) fn issuer_config() -> IssuerConfig {
 
 /// A host's certificate; it permits the same as the configuration.
 pub(crate) fn certificate(index: usize) -> SignedCertificate {
-    certify(index, Labels::new(), Rights::NONE)
+    certify(index, MemberLabels::new(), MemberRights::NONE)
 }
 
 /// The certificate of a host that is a Kubernetes node.
 pub(crate) fn node_certificate(index: usize) -> SignedCertificate {
-    certify(index, [(NODE_LABEL.to_owned(), format!("{index:016x}"))].into(), Rights::NONE)
+    certify(index, [(NODE_LABEL.to_owned(), format!("{index:016x}"))].into(), MemberRights::NONE)
 }
 
 /// The certificate of a host that may change definitions.
 pub(crate) fn author_certificate(index: usize) -> SignedCertificate {
-    certify(index, Labels::new(), Rights::POLICY)
+    certify(index, MemberLabels::new(), MemberRights::POLICY)
 }
 
-fn certify(index: usize, labels: Labels, rights: Rights) -> SignedCertificate {
+fn certify(index: usize, labels: MemberLabels, rights: MemberRights) -> SignedCertificate {
     let member = member(index);
     let mut grants = member.allow;
     grants.sort_unstable();
@@ -170,12 +172,12 @@ fn certify(index: usize, labels: Labels, rights: Rights) -> SignedCertificate {
         ca: CaId([0; 16]),
         identity: *member.identity.as_bytes(),
         name: member.name,
-        serial: Serial(index as u64 + 1),
-        admitted: Serial(index as u64 + 1),
+        serial: SerialNumber(index as u64 + 1),
+        admitted: SerialNumber(index as u64 + 1),
         grants,
         max_prefixes: 64,
         labels,
-        rights: if index == 0 { Rights(rights.0 | Rights::ISSUER.0) } else { rights },
+        rights: if index == 0 { MemberRights(rights.0 | MemberRights::ISSUER.0) } else { rights },
         not_before: start - 300,
         not_after: start + DEFAULT_VALIDITY_SECS,
     };

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_director::edge_key;
-use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Purpose};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EgressDefinition, EgressSpec};
 use overlay_wire::gossip::services::TimedDefinition;
-use overlay_wire::service::Definition;
+use overlay_wire::service::ServiceDefinition;
 use overlay_wire::{Encapsulation, Prefix};
 
 use super::cast;
@@ -253,7 +253,7 @@ fn key_without_a_holder_breaks_s9() {
 #[test]
 fn different_catalogues_break_s10() {
     let mut world = deciding(|_| ());
-    let said = TimedDefinition { at_ms: world.unix_ms(0), definition: Some(Definition::default()) };
+    let said = TimedDefinition { at_ms: world.unix_ms(0), definition: Some(ServiceDefinition::default()) };
     world.configure(0, |config| _ = config.definitions.insert("web".to_owned(), said)).expect("nothing wrong yet");
     assert_eq!(world.check_agreement().expect_err("only one host knows the service").0, "S10");
     world.require_agreement().expect("now all do");
@@ -266,11 +266,13 @@ fn different_catalogues_break_s10() {
 fn with_egress() -> World {
     let mut world = deciding(|_| ());
     let (addresses, gateways) = (vec![[198, 18, 200, 1].into()], vec!["h1".to_owned(), "h3".to_owned()]);
-    let rule =
-        Egress { labels: [("a".into(), "b".into())].into(), exit: Exit { addresses, gateways, ..Exit::default() } };
+    let rule = EgressDefinition {
+        labels: [("a".into(), "b".into())].into(),
+        exit: EgressSpec { addresses, gateways, ..EgressSpec::default() },
+    };
     let define = |config: &mut HostConfig| {
         config.containers.known.insert(cast::container(1, 0), Arc::new(rule.labels.clone()));
-        config.define(edge_key(Purpose::Egress, "mail"), Some(&EdgeDefinition::Egress(rule)));
+        config.define(edge_key(EdgePurpose::Egress, "mail"), Some(&EdgeDefinition::Egress(rule)));
     };
     world.configure(1, define).expect("nothing wrong yet");
     world.require_agreement().expect("one gateway is elected");

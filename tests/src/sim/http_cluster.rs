@@ -13,7 +13,7 @@ use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{FEATURE_DOCUMENTS, FEATURE_MESH};
 use overlay_wire::gossip::networks::NetworkEntry;
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::service::{HOSTS_META, Health, Registration};
 use serde_json::{Value, json};
 
@@ -57,7 +57,7 @@ impl HttpCluster {
         cluster.world.require_agreement()?;
 
         let mut definitions = routes_to(SERVICES[0]);
-        definitions.push(definition(Subject::Delegation, "*.apps.test", &json!({ "hosts": "all" })));
+        definitions.push(definition(SitesEntryKind::Delegation, "*.apps.test", &json!({ "hosts": "all" })));
         cluster.define(0, definitions, None)?;
         cluster.expect_live(0);
         cluster.place_proxy(0, &[0, 1])?;
@@ -73,7 +73,7 @@ impl HttpCluster {
     /// Has `author` define the hosts of the proxy for sites.
     pub(crate) fn place_proxy(&mut self, author: usize, hosts: &[usize]) -> Result<(), Box<Violation>> {
         let names: Vec<String> = hosts.iter().map(|host| cast::own_host(*host).name).collect();
-        let proxy = definition(Subject::Proxy, "edge", &json!({ "hosts": names }));
+        let proxy = definition(SitesEntryKind::Proxy, "edge", &json!({ "hosts": names }));
 
         self.expected.proxy_hosts = hosts.iter().copied().collect();
         self.define(author, vec![proxy], None)
@@ -196,12 +196,12 @@ fn observe(world: &World) -> Vec<Observed<'_>> {
 /// The definitions that lead the site and the mesh to a service.
 fn routes_to(service: &str) -> Vec<SiteDefinition> {
     vec![
-        definition(Subject::Site, SITE, &json!({ "to": service, "hosts": "all" })),
-        definition(Subject::Service, SERVICES[0], &json!({ "to": service })),
+        definition(SitesEntryKind::Site, SITE, &json!({ "to": service, "hosts": "all" })),
+        definition(SitesEntryKind::Service, SERVICES[0], &json!({ "to": service })),
     ]
 }
 
-pub(crate) fn definition(subject: Subject, name: &str, keys: &Value) -> SiteDefinition {
+pub(crate) fn definition(subject: SitesEntryKind, name: &str, keys: &Value) -> SiteDefinition {
     SiteDefinition { subject, name: name.to_owned(), text: Some(keys.to_string()) }
 }
 

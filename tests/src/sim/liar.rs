@@ -10,7 +10,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::message::VersionEntry;
 use overlay_wire::gossip::{
-    HostBody, Message, PlainStatus, Record, RecordKey, RecordKind, RouteAnnouncement, RouteVerdict, RoutesBody,
+    GossipMessage, HostBody, PlainStatus, Record, RecordKey, RecordKind, RouteAnnouncement, RouteVerdict, RoutesBody,
 };
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::certificate_body;
@@ -102,15 +102,17 @@ impl Liar {
         }
         self.recorded.push_back(bytes);
         let answer = match message {
-            Some(Message::Probe { nonce, .. }) => {
-                Message::Ack { nonce, plain: PlainStatus::Ipip, observed: Some(cast::address(9999)) }
+            Some(GossipMessage::Probe { nonce, .. }) => {
+                GossipMessage::Ack { nonce, plain: PlainStatus::Ipip, observed: Some(cast::address(9999)) }
             }
             // It reaches everybody, it says, the dead as well.
-            Some(Message::IndirectProbe { nonce, target }) if self.is_active => Message::IndirectAck { nonce, target },
-            Some(Message::VerdictRequest { version }) if self.is_active => {
-                Message::Verdicts { version, entries: vec![(cast::subnet(0), RouteVerdict::OutsideAllow)] }
+            Some(GossipMessage::IndirectProbe { nonce, target }) if self.is_active => {
+                GossipMessage::IndirectAck { nonce, target }
             }
-            Some(Message::Records(records)) => {
+            Some(GossipMessage::VerdictRequest { version }) if self.is_active => {
+                GossipMessage::Verdicts { version, entries: vec![(cast::subnet(0), RouteVerdict::OutsideAllow)] }
+            }
+            Some(GossipMessage::Records(records)) => {
                 records.iter().for_each(|record| self.note_host(record));
                 return Vec::new();
             }
@@ -127,15 +129,15 @@ impl Liar {
         let victim = below(&mut self.rng, nodes);
         let victim_host = cast::identity(victim).host_id();
         match self.rng.next_u32() % 8 {
-            0 => self.tell(&[Message::Suspect { host: victim_host }]),
+            0 => self.tell(&[GossipMessage::Suspect { host: victim_host }]),
             1 => {
                 let record = self.routes(vec![cast::subnet(victim), cast::announced(victim, 3)]);
-                self.tell(&[Message::Records(vec![record])])
+                self.tell(&[GossipMessage::Records(vec![record])])
             }
             2 => {
                 let key = RecordKey { owner: victim_host, kind: RecordKind::ROUTES, shard: 0 };
                 let forged = self.sign(Record { key, version: u64::MAX - 1, body: Vec::new(), signature: [0; 64] });
-                self.tell(&[Message::Records(vec![forged])])
+                self.tell(&[GossipMessage::Records(vec![forged])])
             }
             3 => self.equivocate(),
             4 => {
@@ -148,26 +150,26 @@ impl Liar {
                 let key = RecordKey { owner: victim_host, kind: RecordKind::HOST, shard: 0 };
                 let entries = vec![VersionEntry { key, version: u64::MAX, hash: 1 }];
                 let bucket = (self.rng.next_u32() % 64) as u8;
-                self.tell(&[Message::Versions { bucket, after: None, through: None, entries }])
+                self.tell(&[GossipMessage::Versions { bucket, after: None, through: None, entries }])
             }
             6 => {
                 let mut digest = Box::new([0; 64]);
                 digest.iter_mut().for_each(|hash| *hash = self.rng.next_u64());
-                self.tell(&[Message::Digest(digest)])
+                self.tell(&[GossipMessage::Digest(digest)])
             }
             _ => {
                 let shard = (self.rng.next_u32() % 200) as u16;
                 let key = RecordKey { owner: self.host, kind: UNKNOWN_KIND, shard };
                 let version = self.next_version();
                 let record = self.sign(Record { key, version, body: vec![9; 200], signature: [0; 64] });
-                self.tell(&[Message::Records(vec![record])])
+                self.tell(&[GossipMessage::Records(vec![record])])
             }
         }
     }
 
     /// Hands records to a few members.
     pub(crate) fn spread(&mut self, records: &[Record]) -> Vec<Outgoing> {
-        self.tell(&records.iter().map(|record| Message::Records(vec![record.clone()])).collect::<Vec<_>>())
+        self.tell(&records.iter().map(|record| GossipMessage::Records(vec![record.clone()])).collect::<Vec<_>>())
     }
 
     /// Its record with a certificate, whoever has signed that.
@@ -181,7 +183,7 @@ impl Liar {
     fn equivocate(&mut self) -> Vec<Outgoing> {
         let version = self.next_version();
         let records = [1, 2].map(|part| self.routes_at(version, vec![cast::announced(self.index, part)]));
-        records.into_iter().flat_map(|record| self.tell(&[Message::Records(vec![record])])).collect()
+        records.into_iter().flat_map(|record| self.tell(&[GossipMessage::Records(vec![record])])).collect()
     }
 
     fn routes(&mut self, prefixes: Vec<overlay_wire::Prefix>) -> Record {
@@ -208,7 +210,7 @@ impl Liar {
         self.version
     }
 
-    fn tell(&mut self, messages: &[Message]) -> Vec<Outgoing> {
+    fn tell(&mut self, messages: &[GossipMessage]) -> Vec<Outgoing> {
         let hosts: Vec<HostId> = self.channels.keys().copied().collect();
         let mut out = Vec::new();
         for _ in 0..AUDIENCE.min(hosts.len()) {
@@ -218,7 +220,7 @@ impl Liar {
         out
     }
 
-    fn seal(&mut self, to: HostId, message: &Message) -> Option<Outgoing> {
+    fn seal(&mut self, to: HostId, message: &GossipMessage) -> Option<Outgoing> {
         let mut nonce = [0; 24];
         self.rng.fill_bytes(&mut nonce);
         let (address, _, channel) = self.channels.get_mut(&to)?;

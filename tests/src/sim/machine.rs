@@ -29,7 +29,7 @@ use overlay_routing::peering::WireguardKey;
 use overlay_services::edge::{AddressCandidacy, EdgeAnnouncer, LegacyEdgeStore};
 use overlay_services::kubernetes::{KubernetesTables, TableReceiver};
 use overlay_services::{Catalogue, IndexedCatalogue};
-use overlay_wire::definition::{Content, Key};
+use overlay_wire::definition::{Content, DefinitionId};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE, FEATURE_TRIALS};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -67,7 +67,7 @@ pub(crate) struct HostConfig {
     /// The services of its configuration file, each with the time of its last change.
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
     /// The changes that it is about to write to the cluster's store.
-    pub(crate) writes: BTreeMap<Key, Content>,
+    pub(crate) writes: BTreeMap<DefinitionId, Content>,
     /// The director's copy of the edge definitions in effect.
     pub(crate) edge_book: Mutex<LegacyEdgeStore>,
     pub(crate) containers: OwnLabels,
@@ -138,7 +138,7 @@ impl HostConfig {
     }
 
     /// Has the host write a definition or a removal in its next turn.
-    pub(crate) fn define(&mut self, key: Key, definition: Option<&impl StoredText>) {
+    pub(crate) fn define(&mut self, key: DefinitionId, definition: Option<&impl StoredText>) {
         self.writes.insert(key, Content { text: definition.map(StoredText::to_text), trial: None });
     }
 

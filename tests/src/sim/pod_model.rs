@@ -12,8 +12,8 @@ use overlay_dataplane::policy::pod_policy::{FlowAge, PodVerdict};
 use overlay_director::NodePolicies;
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyRule, PolicyTables, Ports, Requirement,
-    RuleAction, Tier,
+    KubernetesPolicy, LabelOperator, LabelRequirement, LabelSelector, NamespaceSelector, Pod, PodSet, PolicyPeer,
+    PolicyPorts, PolicyRule, PolicyTables, PolicyTier, RuleAction,
 };
 
 use super::cast;
@@ -25,13 +25,21 @@ const ROLE: &str = "role";
 
 /// Gives a node one pod for each of `roles`, and the policy that admits one role. The policy is named after that role.
 pub(crate) fn deploy(config: &mut HostConfig, node: usize, roles: &[&str], admitted: &str) {
-    let pods =
-        |requirements| PodSet { namespaces: Namespaces::Named(NAMESPACE.into()), pods: LabelSelector(requirements) };
-    let has_role = Requirement { key: ROLE.into(), operator: Operator::In, values: [admitted.into()].into() };
-    let (parties, ports) = (vec![Party::Pods(pods(vec![has_role]))], vec![Ports::All]);
+    let pods = |requirements| PodSet {
+        namespaces: NamespaceSelector::Named(NAMESPACE.into()),
+        pods: LabelSelector(requirements),
+    };
+    let has_role = LabelRequirement { key: ROLE.into(), operator: LabelOperator::In, values: [admitted.into()].into() };
+    let (parties, ports) = (vec![PolicyPeer::Pods(pods(vec![has_role]))], vec![PolicyPorts::All]);
     let ingress = Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }]);
-    let policy =
-        Policy { tier: Tier::Namespace, subject: pods(Vec::new()), egress: None, ingress, audit: false, http: None };
+    let policy = KubernetesPolicy {
+        tier: PolicyTier::Namespace,
+        subject: pods(Vec::new()),
+        egress: None,
+        ingress,
+        audit: false,
+        http: None,
+    };
     let mut tables = PolicyTables::default();
     tables.policies.insert(format!("{NAMESPACE}/{admitted}"), Arc::new(policy));
     tables.namespaces.insert(NAMESPACE.into(), Arc::default());

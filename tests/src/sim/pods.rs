@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use overlay_routing::gossip::Gossip;
 use overlay_wire::HostId;
-use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::identities::Identities;
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::gossip::identities::LabelsByAddress;
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::kubernetes::policy::{self, NamedPort, PolicyProtocol, Workload};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
@@ -41,7 +41,7 @@ pub(crate) struct Pods {
 
 struct NodePods {
     host: HostId,
-    labels: Identities,
+    labels: LabelsByAddress,
     names: ContainerNames,
     occupants: BTreeMap<IpAddr, Workload>,
     serials: BTreeMap<IpAddr, u64>,
@@ -53,7 +53,7 @@ impl Pods {
     pub(crate) fn new(nodes: usize) -> Self {
         let node = |index| NodePods {
             host: cast::identity(index).host_id(),
-            labels: Identities::new(),
+            labels: LabelsByAddress::new(),
             names: ContainerNames::new(),
             occupants: BTreeMap::new(),
             serials: BTreeMap::new(),
@@ -108,7 +108,7 @@ impl Pods {
     }
 
     /// The labels of a pod; `None` once it has ended.
-    pub(crate) fn labels(&self, pod: Pod) -> Option<&Labels> {
+    pub(crate) fn labels(&self, pod: Pod) -> Option<&LabelSet> {
         let own = &self.nodes[pod.node];
         own.labels.get(&pod.address).filter(|_| own.serials.get(&pod.address) == Some(&pod.serial))
     }

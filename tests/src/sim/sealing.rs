@@ -5,8 +5,8 @@ use blake2::digest::Mac as _;
 use chacha20poly1305::aead::{Aead as _, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305, XNonce};
 use overlay_wire::HostId;
-use overlay_wire::gossip::Message;
-use overlay_wire::gossip::envelope::{Content, MAX_MESSAGE_BYTES, sealed_header};
+use overlay_wire::gossip::GossipMessage;
+use overlay_wire::gossip::envelope::{MAX_MESSAGE_BYTES, SealedContent, sealed_header};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 /// One end of a pair of hosts.
@@ -50,14 +50,14 @@ impl Channel {
     }
 
     /// Seals a message; `None` when it is too large.
-    pub(crate) fn seal(&mut self, message: &Message, boot_epoch: u64, nonce: [u8; 24]) -> Option<Vec<u8>> {
+    pub(crate) fn seal(&mut self, message: &GossipMessage, boot_epoch: u64, nonce: [u8; 24]) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         if bytes.len() > MAX_MESSAGE_BYTES {
             return None;
         }
         self.sequence += 1;
-        let content = Content { boot_epoch, sequence: self.sequence, message: &bytes }.encode();
+        let content = SealedContent { boot_epoch, sequence: self.sequence, message: &bytes }.encode();
         let mut datagram = sealed_header(&self.send_tag, &nonce);
         let payload = Payload { msg: &content, aad: &datagram };
         let ciphertext =
@@ -67,10 +67,10 @@ impl Channel {
     }
 
     /// Opens a datagram, without a replay window.
-    pub(crate) fn open(&self, header: &[u8], nonce: &[u8; 24], ciphertext: &[u8]) -> Option<Message> {
+    pub(crate) fn open(&self, header: &[u8], nonce: &[u8; 24], ciphertext: &[u8]) -> Option<GossipMessage> {
         let payload = Payload { msg: ciphertext, aad: header };
         let content =
             XChaCha20Poly1305::new((&self.open_key).into()).decrypt(XNonce::from_slice(nonce), payload).ok()?;
-        Message::decode(Content::decode(&content).ok()?.message).ok()
+        GossipMessage::decode(SealedContent::decode(&content).ok()?.message).ok()
     }
 }

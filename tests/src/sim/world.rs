@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_routing::gossip::{Gossip, GossipEvent, ReflexiveUse, StaticMember, Transmit};
 use overlay_routing::membership::Issuer;
 use overlay_wire::gossip::RouteAnnouncement;
-use overlay_wire::neighbour::Frame;
+use overlay_wire::neighbour::NeighbourFrame;
 use overlay_wire::relay::RelayHeader;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
@@ -83,7 +83,7 @@ pub struct Settings {
 pub(super) enum What {
     Wake(usize),
     Deliver { to: usize, from: SocketAddr, bytes: Vec<u8> },
-    Frame(usize, Frame),
+    Frame(usize, NeighbourFrame),
     Resume(usize),
     Lie(usize),
     Fault(usize),

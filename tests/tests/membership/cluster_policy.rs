@@ -9,7 +9,7 @@ use overlay_tests::{
     lab_name, policy_pieces,
 };
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::membership::{PolicyDocument, RevisionOrigin};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -333,7 +333,8 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         assert!(code == 6 || (code == 5 && words == ["policy", "confirm"]), "{words:?}: {code}");
     }
     // With the key of h2, past its daemon: a signed policy of a higher revision, whole and well-formed.
-    let document = PolicyDocument { made: PolicyMade::Applied, rules: Some("default deny\n".to_owned()), trial: None };
+    let document =
+        PolicyDocument { made: RevisionOrigin::Applied, rules: Some("default deny\n".to_owned()), trial: None };
     let pieces = policy_pieces(50, &document.emit().unwrap()).unwrap();
     lab.lab.kill_daemon("h2").unwrap();
     let mut impostor = Impostor::of(&lab.lab, "h2", &pieces).unwrap();

@@ -4,7 +4,7 @@ use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{Binaries, HostSpec, Nat, ip, wait_for};
 use overlay_routing::membership::{JoinEvent, Token};
 use overlay_tests::{Certified, SharedLab, Snapshot, TestJoiner, can_make_namespaces, fresh_identity, lab_name};
-use overlay_wire::membership::{Admission, CaId, JoinRefusal};
+use overlay_wire::membership::{CaId, JoinAdmission, JoinRefusal};
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ fn run(joiners: Vec<TestJoiner>) -> Vec<JoinEvent> {
     TestJoiner::run_all(joiners).unwrap()
 }
 
-fn admitted(event: &JoinEvent) -> Option<&Admission> {
+fn admitted(event: &JoinEvent) -> Option<&JoinAdmission> {
     match event {
         JoinEvent::Admitted(admission) => Some(admission),
         _ => None,

@@ -9,7 +9,9 @@ use anyhow::Result;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, wait_for};
 use overlay_tests::{Certified, Conversation, Echo, can_make_namespaces, is_published, lab_name};
-use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
+use overlay_wire::policy::recorded::{
+    RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
+};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -194,19 +196,19 @@ fn large_recording_of_another_host_is_read_whole() -> Result<()> {
 
     // 200 services, each of which calls 500 of 10,000 servers.
     let mut random = ChaCha20Rng::seed_from_u64(1);
-    let mut recorded = Recorded {
-        coverage: Coverage { since: 1, until: 2, is_detailed: true, ..Coverage::default() },
-        ..Recorded::default()
+    let mut recorded = RecordingData {
+        coverage: RecordingCoverage { since: 1, until: 2, is_detailed: true, ..RecordingCoverage::default() },
+        ..RecordingData::default()
     };
     recorded.ends.extend((0..200).map(|number| {
         let labels = [("role".to_owned(), format!("service{number}"))].into();
-        RecordedEnd { labels, ..RecordedEnd::at(Role::Container, [10, 42, 1, number].into()) }
+        RecordedEnd { labels, ..RecordedEnd::at(RecordedEndKind::Container, [10, 42, 1, number].into()) }
     }));
     recorded.ends.extend((0..10_000).map(|_| {
         let domains = vec![format!("n{:x}.example", random.next_u64() >> 16)];
         RecordedEnd {
             domains,
-            ..RecordedEnd::at(Role::Server, (random.next_u32() >> 8 | 11 << 24).to_be_bytes().into())
+            ..RecordedEnd::at(RecordedEndKind::Server, (random.next_u32() >> 8 | 11 << 24).to_be_bytes().into())
         }
     }));
     recorded.flows.extend((0..100_000).map(|number| {

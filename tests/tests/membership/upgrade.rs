@@ -4,7 +4,7 @@ use overlay_control::frame::{self, ReplyFrame, RequestFrame};
 use overlay_netns_harness::{Binaries, Lab, run, run_in, wait_for};
 use overlay_tests::sites::{Helper, await_problem};
 use overlay_tests::{Certified, Laptop, can_use, lab_name};
-use overlay_wire::gossip::Message;
+use overlay_wire::gossip::GossipMessage;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -27,7 +27,7 @@ fn recorded_gossip_is_understood_and_said_again_in_the_same_bytes() {
     for line in text.lines() {
         let bytes: Vec<u8> =
             (0..line.len()).step_by(2).map(|at| u8::from_str_radix(&line[at..at + 2], 16).unwrap()).collect();
-        let message = Message::decode(&bytes).unwrap_or_else(|error| panic!("{error}: {line}"));
+        let message = GossipMessage::decode(&bytes).unwrap_or_else(|error| panic!("{error}: {line}"));
         let mut again = Vec::new();
         message.encode(&mut again);
         assert_eq!(again, bytes, "{message:?}");

@@ -10,7 +10,7 @@ use overlay_tests::refusal::{Denial, Fate, has_arrived};
 use overlay_tests::{
     Certified, Conversation, Echo, Impostor, Overlay, SharedLab, can_make_namespaces, is_published, lab_name,
 };
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::MutexGuard;
@@ -135,7 +135,7 @@ fn roles_decide_across_hosts_and_on_one_host() {
     check_dropped(lab, &web, overlay.container("h2c1")).expect("no database");
     check_dropped(lab, &far, &web).expect("the other way");
     let labels = endpoint(&overlay, "h1", "web").labels;
-    assert_eq!(labels, Labels::from([("role".into(), "web".into()), ("site".into(), "a".into())]));
+    assert_eq!(labels, LabelSet::from([("role".into(), "web".into()), ("site".into(), "a".into())]));
 
     // The far host refuses by itself, not only the near one.
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
@@ -435,7 +435,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     check_dropped(lab, &victim, &db).unwrap();
     lab.stop_daemon("h3").unwrap();
     let mut impostor = Impostor::of(lab, "h3", &[]).unwrap();
-    let web = Labels::from([("role".into(), "web".into())]);
+    let web = LabelSet::from([("role".into(), "web".into())]);
     let forged = [victim.v4.into(), victim.v6.into(), lab.host("h1").unwrap().overlay_v4().into()];
     let forged = forged.into_iter().map(|address: IpAddr| (address, web.clone())).collect();
     impostor.gossip.publish_labels(&forged, Instant::now());

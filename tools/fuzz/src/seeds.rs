@@ -8,20 +8,20 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use overlay_wire::gossip::document::ChunkMessage;
-use overlay_wire::gossip::identities::{Identities, place};
-use overlay_wire::gossip::message::{Message, PlainStatus, RouteVerdict, VersionEntry};
-use overlay_wire::gossip::pod_message::{Occasion, PodMessage, PodRecordChunk};
-use overlay_wire::gossip::reach::{Half, ReachBody, ReachMessage};
+use overlay_wire::gossip::identities::{LabelsByAddress, place};
+use overlay_wire::gossip::message::{GossipMessage, PlainStatus, RouteVerdict, VersionEntry};
+use overlay_wire::gossip::pod_message::{PodMessage, PodRecordChunk, SendReason};
+use overlay_wire::gossip::reach::{PayloadHalf, ReachBody, ReachMessage};
 use overlay_wire::gossip::record::{Record, RecordKey, RecordKind};
 use overlay_wire::gossip::{
-    HostBody, Labels, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, QueryMessage, QueryPart,
+    HostBody, LabelSet, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, QueryMessage, QueryPart,
     RouteAnnouncement, RoutesBody, TraceAnswer, TraceOutcome, TraceStep, TracedPacket, envelope,
 };
 use overlay_wire::gre::GreHeader;
-use overlay_wire::ipip::Outer;
+use overlay_wire::ipip::OuterHeader;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, protocol};
-use overlay_wire::relay::{Leg, RelayHeader, ShortId, hello};
+use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId, hello};
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix, checksum, icmp};
 
 mod definitions;
@@ -108,7 +108,7 @@ const V6: (IpAddr, IpAddr) =
 
 /// An IP packet with right checksums where it parses.
 pub(crate) fn ip((src, dst): (IpAddr, IpAddr), protocol: u8, payload: &[u8]) -> Vec<u8> {
-    let outer = Outer { src, dst, protocol, tos: 2, ttl: 64, payload_len: payload.len() as u16 };
+    let outer = OuterHeader { src, dst, protocol, tos: 2, ttl: 64, payload_len: payload.len() as u16 };
     let mut packet = vec![0; outer.buffer_len()];
     packet.extend(payload);
     outer.emit(&mut packet).expect("the buffer holds the header");
@@ -241,9 +241,9 @@ fn datagrams() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn lanes() -> Vec<(&'static str, Vec<u8>)> {
-    use overlay_wire::lanes::{DataHeader, KeyMessage, Share, SourcePort};
+    use overlay_wire::lanes::{DataHeader, KeyMessage, KeyShare, SourcePort};
     let header = DataHeader { lane: 1, lanes: 2, port: SourcePort::Own, index: 7, counter: 1, stamp: 1 };
-    let (offered, share) = (Share([1; 32]), Share([2; 32]));
+    let (offered, share) = (KeyShare([1; 32]), KeyShare([2; 32]));
     vec![
         ("data", [header.emit(), [0; 16], [0; 16]].concat()),
         ("offer", KeyMessage::Offer { share, lanes: 2 }.emit().to_vec()),
@@ -287,13 +287,16 @@ fn envelopes() -> Vec<(&'static str, Vec<u8>)> {
         ("sealed", sealed(envelope::sealed_header(&[1; 8], &[2; 24]))),
         ("introduce", sealed(envelope::introduce_header(&[1; 32], &[2; 24]))),
         ("introduce-ack", sealed(envelope::introduce_ack_header(&[1; 8], &[2; 32], &[3; 24]))),
-        ("content", envelope::Content { boot_epoch: 1, sequence: 2, message: &[10] }.encode()),
+        ("content", envelope::SealedContent { boot_epoch: 1, sequence: 2, message: &[10] }.encode()),
         ("introduce-content", introduce.encode()),
         ("introduce-content-certified", certified.encode()),
         ("join", sealed(envelope::join_header(&[1; 32], &[2; 8], &[3; 24]))),
         ("join-ack", sealed(envelope::join_ack_header(&[1; 8], &[2; 24]))),
         ("introduce-ack-content", ack.encode()),
-        ("relayed", sealed(RelayHeader { leg: Leg::ToRelay, tag: [1; 8], other: ShortId([2; 10]) }.emit().to_vec())),
+        (
+            "relayed",
+            sealed(RelayHeader { leg: RelayLeg::ToRelay, tag: [1; 8], other: ShortId([2; 10]) }.emit().to_vec()),
+        ),
         ("stream-hello", hello(HostId([2; 16]))),
     ]
 }
@@ -307,42 +310,48 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let document = RecordKey { kind: RecordKind::DOCUMENT, shard: RecordKind::NAMES.0, ..key };
     let pieces = [PodRecordChunk::cut(V4.0, 5, POD), PodRecordChunk::cut(V6.0, 6, &[9; 64])].concat();
     let all = vec![
-        ("probe", Message::Probe { nonce: 1, plain: PlainStatus::Gre }),
-        ("ack", Message::Ack { nonce: 1, plain: PlainStatus::Refused, observed: Some(endpoint()) }),
-        ("indirect-probe", Message::IndirectProbe { nonce: 1, target: HostId([2; 16]) }),
-        ("indirect-ack", Message::IndirectAck { nonce: 1, target: HostId([2; 16]) }),
-        ("versions", Message::Versions { bucket: 3, after: None, through: Some(key), entries }),
-        ("want", Message::Want(vec![key])),
-        ("records", Message::Records(vec![record()])),
-        ("suspect", Message::Suspect { host: HostId([2; 16]) }),
-        ("leave", Message::Leave),
-        ("verdict-request", Message::VerdictRequest { version: 7 }),
-        ("certificate-request", Message::CertificateRequest { nonce: 1 }),
-        ("certificate", Message::Certificate { nonce: 1, certificate: Box::new(membership::certificate()) }),
-        ("verdicts", Message::Verdicts { version: 7, entries: vec![(prefix("10.42.1.0/24"), RouteVerdict::Accepted)] }),
-        ("clock-request", Message::ClockRequest { nonce: 1 }),
-        ("path-probe", Message::PathProbe { nonce: 1 }),
-        ("path-ack", Message::PathAck { nonce: 1, observed: Some(endpoint()) }),
-        ("clock", Message::Clock { nonce: 1, unix_ms: 1_800_000_000_000 }),
-        ("trace-request", Message::TraceRequest { nonce: 1, packet: traced() }),
-        ("trace", Message::Trace { nonce: 1, answer: trace_answer() }),
+        ("probe", GossipMessage::Probe { nonce: 1, plain: PlainStatus::Gre }),
+        ("ack", GossipMessage::Ack { nonce: 1, plain: PlainStatus::Refused, observed: Some(endpoint()) }),
+        ("indirect-probe", GossipMessage::IndirectProbe { nonce: 1, target: HostId([2; 16]) }),
+        ("indirect-ack", GossipMessage::IndirectAck { nonce: 1, target: HostId([2; 16]) }),
+        ("versions", GossipMessage::Versions { bucket: 3, after: None, through: Some(key), entries }),
+        ("want", GossipMessage::Want(vec![key])),
+        ("records", GossipMessage::Records(vec![record()])),
+        ("suspect", GossipMessage::Suspect { host: HostId([2; 16]) }),
+        ("leave", GossipMessage::Leave),
+        ("verdict-request", GossipMessage::VerdictRequest { version: 7 }),
+        ("certificate-request", GossipMessage::CertificateRequest { nonce: 1 }),
+        ("certificate", GossipMessage::Certificate { nonce: 1, certificate: Box::new(membership::certificate()) }),
+        (
+            "verdicts",
+            GossipMessage::Verdicts { version: 7, entries: vec![(prefix("10.42.1.0/24"), RouteVerdict::Accepted)] },
+        ),
+        ("clock-request", GossipMessage::ClockRequest { nonce: 1 }),
+        ("path-probe", GossipMessage::PathProbe { nonce: 1 }),
+        ("path-ack", GossipMessage::PathAck { nonce: 1, observed: Some(endpoint()) }),
+        ("clock", GossipMessage::Clock { nonce: 1, unix_ms: 1_800_000_000_000 }),
+        ("trace-request", GossipMessage::TraceRequest { nonce: 1, packet: traced() }),
+        ("trace", GossipMessage::Trace { nonce: 1, answer: trace_answer() }),
         (
             "query",
-            Message::Query(QueryMessage {
+            GossipMessage::Query(QueryMessage {
                 nonce: 1,
                 part: QueryPart::Piece { index: 1, count: 2 },
                 bytes: vec![7; 40],
             }),
         ),
-        ("pod-request", Message::Pods(PodMessage::Request([V4.0, V6.0].into()))),
-        ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
-        ("piece-request", Message::Pieces(ChunkMessage::Request(document, vec![[7; 32]; 2]))),
-        ("piece", Message::Pieces(ChunkMessage::Piece(document, vec![7; 40]))),
-        ("punch", Message::Reach(ReachMessage::Punch { ttl: 2, endpoints: vec![endpoint()] })),
-        ("join-half", Message::Reach(ReachMessage::Join(Half { ticket: 1, is_second: true, bytes: vec![7; 40] }))),
-        ("pod-ack", Message::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),
+        ("pod-request", GossipMessage::Pods(PodMessage::Request([V4.0, V6.0].into()))),
+        ("pod-update", GossipMessage::Pods(PodMessage::Records { occasion: SendReason::Update, version: 7, pieces })),
+        ("piece-request", GossipMessage::Pieces(ChunkMessage::Request(document, vec![[7; 32]; 2]))),
+        ("piece", GossipMessage::Pieces(ChunkMessage::Piece(document, vec![7; 40]))),
+        ("punch", GossipMessage::Reach(ReachMessage::Punch { ttl: 2, endpoints: vec![endpoint()] })),
+        (
+            "join-half",
+            GossipMessage::Reach(ReachMessage::Join(PayloadHalf { ticket: 1, is_second: true, bytes: vec![7; 40] })),
+        ),
+        ("pod-ack", GossipMessage::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),
     ];
-    let encode = |message: Message| {
+    let encode = |message: GossipMessage| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         bytes
@@ -394,12 +403,13 @@ fn records() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn identities() -> Vec<u8> {
-    let labels = |role: &str| Labels::from([("role".to_owned(), role.to_owned()), ("zone".to_owned(), "a".to_owned())]);
+    let labels =
+        |role: &str| LabelSet::from([("role".to_owned(), role.to_owned()), ("zone".to_owned(), "a".to_owned())]);
     let address = |text: &str| text.parse().expect("a seed address parses");
-    let identities = Identities::from([
+    let identities = LabelsByAddress::from([
         (address("10.42.1.4"), labels("web")),
         (address("10.42.1.5"), labels("db")),
-        (address("10.42.1.6"), Labels::new()),
+        (address("10.42.1.6"), LabelSet::new()),
         (address("fd42:0:0:1::4"), labels("web")),
     ]);
     place(Vec::new(), &identities).pieces[0].encode().expect("a seed body fits")
@@ -556,7 +566,7 @@ fn scripts() -> Vec<(&'static str, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use overlay_config::{CliLayer, Config};
-    use overlay_wire::policy::{PolicyFile, Rule};
+    use overlay_wire::policy::{FilterRule, PolicyFile};
 
     use super::*;
 
@@ -574,7 +584,7 @@ mod tests {
             }
         }
         for (name, text) in texts(policies()).filter(|(name, _)| *name != "prefix") {
-            assert!(text.parse::<Rule>().is_ok() || text.parse::<PolicyFile>().is_ok(), "{name}");
+            assert!(text.parse::<FilterRule>().is_ok() || text.parse::<PolicyFile>().is_ok(), "{name}");
         }
         for (name, frame) in frames().into_iter().filter(|(name, _)| *name != "done") {
             let (body, _) =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::document::Shards;
+use super::document::ShardLimits;
 
 #[doc(hidden)]
 pub use crate::former_names::gossip_chunks::*;
@@ -15,28 +15,28 @@ pub struct ChunkLimits {
     /// Entries in one chunk.
     pub entries: usize,
     /// The number of chunks.
-    pub pieces: Shards,
+    pub pieces: ShardLimits,
 }
 
 /// Entries distributed over chunks. Gossip publishes only this type, so the overflow count cannot be lost.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
-pub struct Placed<P> {
+pub struct ChunkPlacement<P> {
     /// The chunks, by shard.
     pub pieces: Vec<P>,
     /// The number of entries that are in none of them.
     pub left_out: usize,
 }
 
-impl<P> Placed<P> {
+impl<P> ChunkPlacement<P> {
     /// Borrows every chunk.
-    pub fn each_ref(&self) -> Placed<&P> {
-        Placed { pieces: self.pieces.iter().collect(), left_out: self.left_out }
+    pub fn each_ref(&self) -> ChunkPlacement<&P> {
+        ChunkPlacement { pieces: self.pieces.iter().collect(), left_out: self.left_out }
     }
 
     /// Converts every chunk.
-    pub fn map<Q>(self, convert: impl FnMut(P) -> Q) -> Placed<Q> {
-        Placed { pieces: self.pieces.into_iter().map(convert).collect(), left_out: self.left_out }
+    pub fn map<Q>(self, convert: impl FnMut(P) -> Q) -> ChunkPlacement<Q> {
+        ChunkPlacement { pieces: self.pieces.into_iter().map(convert).collect(), left_out: self.left_out }
     }
 }
 
@@ -48,7 +48,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
     desired: &BTreeMap<K, V>,
     limits: ChunkLimits,
     len: impl Fn(&K, &V) -> usize,
-) -> Placed<BTreeMap<K, V>> {
+) -> ChunkPlacement<BTreeMap<K, V>> {
     let mut left: BTreeMap<&K, &V> = desired.iter().collect();
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
     let fits =
@@ -104,14 +104,15 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         pieces[at].0.insert(key.clone(), value.clone());
         pieces[at].1 += len;
     }
-    Placed { pieces, left_out }.map(|(chunk, _)| chunk)
+    ChunkPlacement { pieces, left_out }.map(|(chunk, _)| chunk)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LIMITS: ChunkLimits = ChunkLimits { bytes: 100, entries: 8, pieces: Shards { in_records: 3, in_all: 4 } };
+    const LIMITS: ChunkLimits =
+        ChunkLimits { bytes: 100, entries: 8, pieces: ShardLimits { in_records: 3, in_all: 4 } };
 
     fn entries(count: u32) -> BTreeMap<u32, u32> {
         (0..count).map(|n| (n, 0)).collect()
@@ -119,25 +120,25 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece() {
-        let Placed { pieces: before, left_out } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
+        let ChunkPlacement { pieces: before, left_out } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
         assert_eq!((before.len(), left_out), (3, 0));
         let mut desired = entries(20);
         desired.insert(9, 1);
-        let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, |_, _| 10);
+        let ChunkPlacement { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, |_, _| 10);
         assert_eq!(before.iter().zip(&after).filter(|(old, new)| old != new).count(), 1);
         assert_eq!(after.into_iter().flatten().collect::<BTreeMap<_, _>>(), desired);
     }
 
     #[test]
     fn changed_entry_moves_only_when_it_has_outgrown_its_piece() {
-        let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
+        let ChunkPlacement { pieces: before, .. } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
         // There is space in the first chunk now.
         let mut desired = entries(20);
         desired.remove(&1);
         desired.insert(9, 1);
         let place_of_9 = |growth: usize| {
             let len = |_: &u32, value: &u32| 10 + *value as usize * growth;
-            let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, len);
+            let ChunkPlacement { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, len);
             after.iter().position(|chunk| chunk.contains_key(&9))
         };
         assert_eq!((place_of_9(0), place_of_9(25)), (Some(1), Some(2)));
@@ -145,15 +146,15 @@ mod tests {
 
     #[test]
     fn what_has_no_room_is_counted() {
-        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(40), LIMITS, |_, _| 10);
+        let ChunkPlacement { pieces, left_out } = place(std::iter::empty(), &entries(40), LIMITS, |_, _| 10);
         assert_eq!((pieces.len(), left_out), (4, 8));
-        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(1), LIMITS, |_, _| 101);
+        let ChunkPlacement { pieces, left_out } = place(std::iter::empty(), &entries(1), LIMITS, |_, _| 101);
         assert_eq!((pieces.len(), left_out), (0, 1));
     }
 
     #[test]
     fn entry_in_two_pieces_stays_in_one() {
-        let Placed { pieces, .. } = place([entries(2), entries(3)].into_iter(), &entries(3), LIMITS, |_, _| 10);
+        let ChunkPlacement { pieces, .. } = place([entries(2), entries(3)].into_iter(), &entries(3), LIMITS, |_, _| 10);
         assert_eq!(pieces.iter().map(BTreeMap::len).collect::<Vec<_>>(), [2, 1]);
     }
 }

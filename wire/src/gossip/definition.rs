@@ -1,6 +1,6 @@
 //! Versions of the cluster's definitions, as members store and exchange them.
 //!
-//! A definition is text under a [`Key`]. The store does not read the text, so hosts keep and pass on kinds and settings that they
+//! A definition is text under a [`DefinitionId`]. The store does not read the text, so hosts keep and pass on kinds and settings that they
 //! do not know. Versions are encoded with `postcard`, and decoding accepts exactly what encoding emits.
 
 mod key;
@@ -11,10 +11,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::key::{Key, Kind};
+pub use self::key::{DefinitionId, DefinitionKind};
 use crate::HostId;
 use crate::codec::{DecodeError, MAX_NAME_BYTES};
-pub use crate::gossip::sites::{Trial, Version as Content};
+pub use crate::gossip::sites::{EntryTrial, EntryVersion as Content};
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_definition::*;
 
 /// The most bytes of an encoded version. The largest text fits twice, as a trial needs.
 pub const MAX_VERSION_BYTES: usize = 1100 * 1024;
@@ -67,7 +70,7 @@ impl FromStr for TrialId {
 /// A branch is a series of changes to one key by one run of a daemon, each made with knowledge of the one before. Its id is random,
 /// so an author that has gone back to a snapshot cannot seem to know the changes that it has forgotten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Branch {
+pub struct VersionBranch {
     /// The branch's id.
     pub id: u64,
     /// The number of its changes.
@@ -76,15 +79,15 @@ pub struct Branch {
 
 /// One version of a definition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Version {
+pub struct DefinitionVersion {
     /// The definition's kind and name.
-    pub key: Key,
+    pub key: DefinitionId,
     /// The version with the highest rank is active. This is the revision for the policy, and otherwise close to `at_ms`.
     pub rank: u64,
     /// The text, and its trial.
     pub content: Content,
     /// The changes that it includes, with its own branch last. A version imported from an older release has none.
-    pub history: Vec<Branch>,
+    pub history: Vec<VersionBranch>,
     /// The rank of the newest imported version that it includes. That one replaced everything before it.
     pub imported_rank: u64,
     /// Whether it repeats a version that was overwritten, to say that an administrator has accepted the loss.
@@ -92,12 +95,12 @@ pub struct Version {
     /// The time of writing, in Unix milliseconds.
     pub at_ms: u64,
     /// The host on which it was written.
-    pub author: Author,
+    pub author: VersionAuthor,
 }
 
 /// The host on which a version was written.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Author {
+pub struct VersionAuthor {
     /// Its id.
     #[serde(with = "RawHostId")]
     pub host: HostId,
@@ -107,7 +110,7 @@ pub struct Author {
 
 /// The signature of a version's author, or of a host that has endorsed it after the author lost the permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Signature {
+pub struct VersionSignature {
     /// The host that signed.
     #[serde(with = "RawHostId")]
     pub signer: HostId,
@@ -122,7 +125,7 @@ pub struct Signature {
 #[serde(remote = "HostId")]
 struct RawHostId([u8; 16]);
 
-impl Version {
+impl DefinitionVersion {
     /// Whether it came from the records or files of an older release, which have no history.
     #[must_use]
     pub fn is_imported(&self) -> bool {
@@ -154,7 +157,7 @@ impl Version {
 
     /// Encodes it together with its signature.
     #[must_use]
-    pub fn encode(&self, signature: Option<&Signature>) -> Vec<u8> {
+    pub fn encode(&self, signature: Option<&VersionSignature>) -> Vec<u8> {
         emit(&(self, signature))
     }
 
@@ -162,7 +165,7 @@ impl Version {
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] emits, or a field is beyond its limit.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, Option<Signature>), DecodeError> {
+    pub fn decode(bytes: &[u8]) -> Result<(Self, Option<VersionSignature>), DecodeError> {
         let (version, signature): (Self, _) = parse(bytes)?;
         if version.is_well_formed() { Ok((version, signature)) } else { Err(MALFORMED) }
     }

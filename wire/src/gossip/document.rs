@@ -21,14 +21,14 @@ pub const MAX_TOP: usize = FAN_OUT - 1;
 
 /// The number of shards that a host may publish of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shards {
+pub struct ShardLimits {
     /// The limit for records, which every release reads.
     pub in_records: usize,
     /// The limit for records and document chunks together.
     pub in_all: usize,
 }
 
-impl Shards {
+impl ShardLimits {
     /// The limits of a kind; `None` if it has no documents.
     #[must_use]
     pub const fn of(kind: RecordKind) -> Option<Self> {
@@ -94,7 +94,8 @@ impl DocumentHead {
             version => return Err(DecodeError::Version { what: "DOCUMENT body", version }),
         }
         let (first, count) = (reader.u16("first shard")?, reader.u16("pieces")?);
-        if count == 0 || Shards::of(kind).is_none_or(|most| usize::from(first) + usize::from(count) > most.in_all) {
+        if count == 0 || ShardLimits::of(kind).is_none_or(|most| usize::from(first) + usize::from(count) > most.in_all)
+        {
             return Err(DecodeError::Value { field: "pieces" });
         }
         let hashes = levels(count.into()).pop().unwrap_or(0);
@@ -151,7 +152,7 @@ impl ChunkMessage {
 mod tests {
     use super::*;
     use crate::HostId;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
     use crate::gossip::envelope::MAX_MESSAGE_BYTES;
 
     #[test]
@@ -172,11 +173,11 @@ mod tests {
     fn largest_messages_fit_a_datagram_and_come_back() {
         let key = RecordKey { owner: HostId([3; 16]), kind: RecordKind::DOCUMENT, shard: 8 };
         let request = ChunkMessage::Request(key, vec![[7; 32]; FAN_OUT]);
-        for message in [request, ChunkMessage::Piece(key, vec![9; MAX_BODY_BYTES])].map(Message::Pieces) {
+        for message in [request, ChunkMessage::Piece(key, vec![9; MAX_BODY_BYTES])].map(GossipMessage::Pieces) {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
-            assert_eq!(Message::decode(&bytes), Ok(message));
+            assert_eq!(GossipMessage::decode(&bytes), Ok(message));
         }
     }
 
@@ -193,7 +194,7 @@ mod tests {
             (RecordKind::EDGE_DEFINITIONS, 512, 64),
             (RecordKind::EGRESS_SOURCES, 128, 32),
         ] {
-            let Shards { in_all, in_records } = Shards::known(kind);
+            let ShardLimits { in_all, in_records } = ShardLimits::known(kind);
             assert_eq!(
                 [in_all, in_records].map(|chunks| chunks * MAX_BODY_BYTES / 1024),
                 [all_kib, older_kib],

@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::chunks::{self, ChunkLimits, Placed};
-use super::document::Shards;
+use super::chunks::{self, ChunkLimits, ChunkPlacement};
+use super::document::ShardLimits;
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
 use crate::codec::DecodeError;
-use crate::edge::{EdgeDefinition, EdgeRole, Purpose, is_announceable};
+use crate::edge::{EdgeDefinition, EdgePurpose, EdgeRole, is_announceable};
 use crate::service::is_service_name;
 
 #[doc(hidden)]
@@ -22,11 +22,11 @@ pub use crate::former_names::gossip_edge::*;
 const VERSION: u8 = 1;
 
 /// A map that a host publishes.
-pub trait Table {
+pub trait PublishedTable {
     /// The kind of its records.
     const KIND: RecordKind;
     /// The most shards of one host.
-    const SHARDS: Shards = Shards::known(Self::KIND);
+    const SHARDS: ShardLimits = ShardLimits::known(Self::KIND);
     /// The key of an entry.
     type Key: Ord + Clone + Serialize + DeserializeOwned;
     /// The value of an entry.
@@ -38,7 +38,7 @@ pub trait Table {
     /// Reads a body.
     ///
     /// # Errors
-    /// When the bytes are not exactly what [`Table::bodies`] emits, or an entry is invalid.
+    /// When the bytes are not exactly what [`PublishedTable::bodies`] emits, or an entry is invalid.
     fn decode(body: &[u8]) -> Result<BTreeMap<Self::Key, Self::Value>, DecodeError> {
         let entries: BTreeMap<Self::Key, Self::Value> = decode(VERSION, body)?;
         let is_valid = entries.iter().all(|(key, value)| Self::is_valid(key, value));
@@ -49,7 +49,7 @@ pub trait Table {
     fn bodies(
         previous: Vec<BTreeMap<Self::Key, Self::Value>>,
         desired: &BTreeMap<Self::Key, Self::Value>,
-    ) -> Placed<Vec<u8>> {
+    ) -> ChunkPlacement<Vec<u8>> {
         let limits = ChunkLimits { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
         let placed = chunks::place(previous.into_iter(), desired, limits, |key, value| len_of(&(key, value)));
         placed.map(|chunk| encode(VERSION, &chunk).ok().filter(|_| !chunk.is_empty()).unwrap_or_default())
@@ -60,7 +60,7 @@ pub trait Table {
 #[derive(Debug)]
 pub struct EdgeRoles;
 
-impl Table for EdgeRoles {
+impl PublishedTable for EdgeRoles {
     const KIND: RecordKind = RecordKind::EDGE_STANCES;
     type Key = IpAddr;
     type Value = EdgeRole;
@@ -74,7 +74,7 @@ impl Table for EdgeRoles {
 #[derive(Debug)]
 pub struct EgressSources;
 
-impl Table for EgressSources {
+impl PublishedTable for EgressSources {
     const KIND: RecordKind = RecordKind::EGRESS_SOURCES;
     type Key = IpAddr;
     type Value = BTreeSet<IpAddr>;
@@ -85,15 +85,15 @@ impl Table for EgressSources {
 }
 
 /// A version of an edge address's definition.
-pub type TimedEdgeDefinition = super::services::Timed<EdgeDefinition>;
+pub type TimedEdgeDefinition = super::services::TimedVersion<EdgeDefinition>;
 
 /// The definitions that a host has written or keeps, by purpose and name.
 #[derive(Debug)]
 pub struct EdgeDefinitions;
 
-impl Table for EdgeDefinitions {
+impl PublishedTable for EdgeDefinitions {
     const KIND: RecordKind = RecordKind::EDGE_DEFINITIONS;
-    type Key = (Purpose, String);
+    type Key = (EdgePurpose, String);
     type Value = TimedEdgeDefinition;
 
     fn is_valid((purpose, name): &Self::Key, timed: &TimedEdgeDefinition) -> bool {
@@ -107,27 +107,27 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::edge::{MAX_ADDRESSES, Public};
+    use crate::edge::{MAX_ADDRESSES, PublicAddresses};
 
     #[test]
     fn all_addresses_of_a_cluster_fit_and_come_back() {
         let address = |n: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n as u16]);
         let desired = (0..MAX_ADDRESSES).map(|n| (address(n), EdgeRole::Blocked { by: [2; 6] })).collect();
-        let Placed { pieces: bodies, left_out } = EdgeRoles::bodies(Vec::new(), &desired);
+        let ChunkPlacement { pieces: bodies, left_out } = EdgeRoles::bodies(Vec::new(), &desired);
         let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| EdgeRoles::decode(body).unwrap()).collect();
         assert_eq!((read, left_out), (desired, 0));
     }
 
     #[test]
     fn definition_under_the_key_of_another_purpose_is_refused() {
-        let public = Public { addresses: vec![[192, 0, 2, 80].into()], ..Public::default() };
+        let public = PublicAddresses { addresses: vec![[192, 0, 2, 80].into()], ..PublicAddresses::default() };
         let is_read = |purpose| {
             let timed = TimedEdgeDefinition { at_ms: 1, definition: Some(EdgeDefinition::Public(public.clone())) };
-            let Placed { pieces: bodies, .. } =
+            let ChunkPlacement { pieces: bodies, .. } =
                 EdgeDefinitions::bodies(Vec::new(), &[((purpose, "web".to_owned()), timed)].into());
             EdgeDefinitions::decode(&bodies[0]).is_ok()
         };
-        assert!(is_read(Purpose::Public) && !is_read(Purpose::Egress));
+        assert!(is_read(EdgePurpose::Public) && !is_read(EdgePurpose::Egress));
     }
 
     proptest! {

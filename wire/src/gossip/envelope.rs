@@ -9,6 +9,9 @@ use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
 pub use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::gossip::record::Record;
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_envelope::*;
+
 /// The current envelope format version.
 pub const ENVELOPE_VERSION: u8 = 1;
 /// First byte of a sealed pairwise datagram.
@@ -180,7 +183,7 @@ pub fn join_ack_header(tag: &[u8; 8], nonce: &[u8; 24]) -> Vec<u8> {
 
 /// The content of a sealed datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Content<'a> {
+pub struct SealedContent<'a> {
     /// The sender's boot epoch.
     pub boot_epoch: u64,
     /// Counts the datagrams of this pair and direction, from 1.
@@ -189,7 +192,7 @@ pub struct Content<'a> {
     pub message: &'a [u8],
 }
 
-impl<'a> Content<'a> {
+impl<'a> SealedContent<'a> {
     /// The bytes to seal, padded.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

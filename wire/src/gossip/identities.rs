@@ -9,10 +9,13 @@ use std::net::IpAddr;
 
 use crate::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::body::BodyError;
-use crate::gossip::chunks::Placed;
-use crate::gossip::document::Shards;
+use crate::gossip::chunks::ChunkPlacement;
+use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::policy::{MAX_NAME_BYTES, is_label};
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_identities::*;
 
 const VERSION: u8 = 1;
 /// The most labels of one container.
@@ -21,17 +24,17 @@ pub const MAX_LABELS: usize = 128;
 pub const MAX_LABELS_BYTES: usize = 8192;
 /// The most labels of one container in a record, and their size. Further labels travel in a document.
 const IN_RECORD: (usize, usize) = (16, 512);
-const SHARDS: Shards = Shards::known(RecordKind::IDENTITIES);
+const SHARDS: ShardLimits = ShardLimits::known(RecordKind::IDENTITIES);
 /// The most groups in one record: what fits with the shortest entries.
 const MAX_GROUPS: usize = 128;
 /// The most addresses of one group.
 const MAX_ADDRESSES: usize = 255;
 
 /// The labels of one container, by key.
-pub type Labels = BTreeMap<String, String>;
+pub type LabelSet = BTreeMap<String, String>;
 
 /// The labels of containers, by address.
-pub type Identities = BTreeMap<IpAddr, Labels>;
+pub type LabelsByAddress = BTreeMap<IpAddr, LabelSet>;
 
 /// Why labels are not acceptable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +57,7 @@ pub enum LabelError {
 ///
 /// # Errors
 /// When a key or value is invalid, or the labels are too many or too long.
-pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
+pub fn check_labels(labels: &LabelSet) -> Result<(), LabelError> {
     for (key, value) in labels {
         if !is_label(key) || !is_label(value) {
             let shown = |text: &str| text.chars().take(64).flat_map(char::escape_debug).collect::<String>();
@@ -72,11 +75,11 @@ pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
 
 /// Whether a record or a message can carry all these labels of one container.
 #[must_use]
-pub fn fits_record(labels: &Labels) -> bool {
+pub fn fits_record(labels: &LabelSet) -> bool {
     labels.len() <= IN_RECORD.0 && labels_len(labels) <= IN_RECORD.1
 }
 
-pub(super) fn labels_len(labels: &Labels) -> usize {
+pub(super) fn labels_len(labels: &LabelSet) -> usize {
     labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum()
 }
 
@@ -84,17 +87,17 @@ pub(super) fn labels_len(labels: &Labels) -> usize {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IdentitiesBody {
     /// Addresses grouped by their labels, in ascending order.
-    groups: BTreeMap<Labels, BTreeSet<IpAddr>>,
+    groups: BTreeMap<LabelSet, BTreeSet<IpAddr>>,
 }
 
 impl IdentitiesBody {
     /// Every address in this chunk with its labels.
-    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &Labels)> {
+    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &LabelSet)> {
         self.groups.iter().flat_map(|(labels, addresses)| addresses.iter().map(move |address| (*address, labels)))
     }
 
     /// Addresses grouped by their labels.
-    pub fn groups(&self) -> impl Iterator<Item = (&Labels, &BTreeSet<IpAddr>)> {
+    pub fn groups(&self) -> impl Iterator<Item = (&LabelSet, &BTreeSet<IpAddr>)> {
         self.groups.iter()
     }
 
@@ -142,7 +145,7 @@ impl IdentitiesBody {
             VERSION => {}
             version => return Err(DecodeError::Version { what: "identities", version }),
         }
-        let mut groups: BTreeMap<Labels, BTreeSet<IpAddr>> = BTreeMap::new();
+        let mut groups: BTreeMap<LabelSet, BTreeSet<IpAddr>> = BTreeMap::new();
         let mut all: BTreeSet<IpAddr> = BTreeSet::new();
         for _ in 0..reader.count("identity groups", MAX_GROUPS)? {
             let labels = labels(&mut reader)?;
@@ -164,13 +167,13 @@ impl IdentitiesBody {
     }
 
     fn len(&self) -> usize {
-        let group = |(labels, addresses): (&Labels, &BTreeSet<IpAddr>)| {
+        let group = |(labels, addresses): (&LabelSet, &BTreeSet<IpAddr>)| {
             2 + labels_len(labels) + addresses.iter().map(address_len).sum::<usize>()
         };
         2 + self.groups.iter().map(group).sum::<usize>()
     }
 
-    fn has_space_for(&self, address: &IpAddr, labels: &Labels) -> bool {
+    fn has_space_for(&self, address: &IpAddr, labels: &LabelSet) -> bool {
         let (group, is_free) = match self.groups.get(labels) {
             Some(addresses) => (0, addresses.len() < MAX_ADDRESSES),
             None => (2 + labels_len(labels), self.groups.len() < MAX_GROUPS),
@@ -178,7 +181,7 @@ impl IdentitiesBody {
         is_free && self.len() + group + address_len(address) <= MAX_BODY_BYTES
     }
 
-    fn insert(&mut self, address: IpAddr, labels: &Labels) {
+    fn insert(&mut self, address: IpAddr, labels: &LabelSet) {
         match self.groups.get_mut(labels) {
             Some(addresses) => drop(addresses.insert(address)),
             None => drop(self.groups.insert(labels.clone(), BTreeSet::from([address]))),
@@ -186,7 +189,7 @@ impl IdentitiesBody {
     }
 }
 
-pub(super) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
+pub(super) fn put_labels(out: &mut Vec<u8>, labels: &LabelSet) {
     out.push(labels.len().min(255) as u8);
     for (key, value) in labels {
         put_name(out, key);
@@ -194,8 +197,8 @@ pub(super) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     }
 }
 
-pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
-    let mut labels = Labels::new();
+pub(super) fn labels(reader: &mut Reader<'_>) -> Result<LabelSet, DecodeError> {
+    let mut labels = LabelSet::new();
     for _ in 0..reader.count("labels of a group", IN_RECORD.0)? {
         let key = reader.name("label key", MAX_NAME_BYTES)?;
         let value = reader.name("label value", MAX_NAME_BYTES)?;
@@ -208,7 +211,7 @@ pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
     Ok(labels)
 }
 
-fn check_group(labels: &Labels) -> Result<(), DecodeError> {
+fn check_group(labels: &LabelSet) -> Result<(), DecodeError> {
     let is_valid = check_labels(labels).is_ok() && fits_record(labels);
     is_valid.then_some(()).ok_or(DecodeError::Value { field: "labels of a group" })
 }
@@ -219,13 +222,13 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 
 /// Splits a host's container labels into chunks. Unchanged entries stay in their chunk, so a change affects few
 /// records, unless they are in the document and a record has space again. All labels must [fit a record](fits_record).
-pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<IdentitiesBody> {
+pub fn place(previous: Vec<IdentitiesBody>, desired: &LabelsByAddress) -> ChunkPlacement<IdentitiesBody> {
     let mut left: Vec<_> = desired.iter().map(|(address, labels)| (*address, Some(labels))).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
     for (at, mut chunk) in previous.into_iter().take(SHARDS.in_all).enumerate() {
         let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
-        let mut stays = |address: &IpAddr, labels: &Labels| {
+        let mut stays = |address: &IpAddr, labels: &LabelSet| {
             let Ok(entry) = left.binary_search_by_key(address, |(address, _)| *address) else { return false };
             if left[entry].1.take_if(|desired| *desired == labels).is_none() {
                 homes.entry(*address).or_insert(at);
@@ -257,7 +260,7 @@ pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<Iden
             None => left_out += 1,
         }
     }
-    Placed { pieces, left_out }
+    ChunkPlacement { pieces, left_out }
 }
 
 #[cfg(test)]
@@ -265,7 +268,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn labels(list: &[(&str, &str)]) -> Labels {
+    fn labels(list: &[(&str, &str)]) -> LabelSet {
         list.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
@@ -273,18 +276,18 @@ mod tests {
         IpAddr::from([10, 42, (n >> 8) as u8, n as u8])
     }
 
-    fn own(count: u16) -> Identities {
+    fn own(count: u16) -> LabelsByAddress {
         (0..count).map(|n| (ip(n), labels(&[("name", &format!("container-{n}")), ("role", "web")]))).collect()
     }
 
-    fn all(chunks: &[IdentitiesBody]) -> Identities {
+    fn all(chunks: &[IdentitiesBody]) -> LabelsByAddress {
         chunks.iter().flat_map(|chunk| chunk.iter().map(|(ip, labels)| (ip, labels.clone()))).collect()
     }
 
     #[test]
     fn labels_are_words_few_and_short() {
         assert_eq!(check_labels(&labels(&[("app.kubernetes.io/name", "web-1_a")])), Ok(()));
-        assert_eq!(check_labels(&Labels::new()), Ok(()));
+        assert_eq!(check_labels(&LabelSet::new()), Ok(()));
         for (key, value) in [("", "a"), ("a", ""), ("a b", "c"), ("-a", "b"), ("a", "b=c"), (&"k".repeat(64), "v")] {
             assert!(matches!(check_labels(&labels(&[(key, value)])), Err(LabelError::Word(_))), "{key}={value}");
         }
@@ -299,7 +302,7 @@ mod tests {
     #[test]
     fn one_label_or_byte_beyond_a_limit_does_not_fit() {
         // Each label counts 64 bytes, and the first one `extra` more.
-        let sized = |count: usize, extra: usize| -> Labels {
+        let sized = |count: usize, extra: usize| -> LabelSet {
             (0..count).map(|n| (format!("{n:030}"), "v".repeat(if n == 0 { 32 + extra } else { 32 }))).collect()
         };
         assert_eq!([0, 1].map(|extra| check_labels(&sized(128, extra))), [Ok(()), Err(LabelError::TooLong(8193))]);
@@ -313,8 +316,8 @@ mod tests {
 
     #[test]
     fn containers_without_labels_are_listed_and_take_little() {
-        let desired: Identities = (0..200).map(|n| (ip(n), Labels::new())).collect();
-        let Placed { pieces, left_out } = place(Vec::new(), &desired);
+        let desired: LabelsByAddress = (0..200).map(|n| (ip(n), LabelSet::new())).collect();
+        let ChunkPlacement { pieces, left_out } = place(Vec::new(), &desired);
         assert_eq!((pieces.len(), left_out), (1, 0));
         assert_eq!(pieces[0].encode().unwrap().len(), pieces[0].len());
         assert_eq!(all(&pieces), desired);
@@ -323,22 +326,22 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece_and_pieces_fit_their_records() {
-        let Placed { pieces: before, .. } = place(Vec::new(), &own(150));
+        let ChunkPlacement { pieces: before, .. } = place(Vec::new(), &own(150));
         assert!(before.len() > 1 && all(&before) == own(150));
         assert!(before.iter().all(|chunk| chunk.encode().is_ok()));
         let mut desired = own(150);
         desired.insert(ip(77), labels(&[("role", "db")]));
-        let Placed { pieces: after, .. } = place(before.clone(), &desired);
+        let ChunkPlacement { pieces: after, .. } = place(before.clone(), &desired);
         assert_eq!(all(&after), desired);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new).count();
         assert_eq!((changed, before.len()), (1, after.len()));
-        assert!(all(&place(after.clone(), &Identities::new()).pieces).is_empty());
+        assert!(all(&place(after.clone(), &LabelsByAddress::new()).pieces).is_empty());
     }
 
     #[test]
     fn too_many_fill_the_pieces_and_the_rest_is_counted() {
         let large = |n: u16| (0..8).map(|at| (format!("{n:030}-{at}"), "v".repeat(30))).collect();
-        let Placed { pieces, left_out } = place(Vec::new(), &(0..1025).map(|n| (ip(n), large(n))).collect());
+        let ChunkPlacement { pieces, left_out } = place(Vec::new(), &(0..1025).map(|n| (ip(n), large(n))).collect());
         assert_eq!((pieces.len(), left_out), (SHARDS.in_all, 1));
         assert!(pieces.iter().all(|chunk| chunk.encode().is_ok()));
     }
@@ -380,9 +383,9 @@ mod tests {
         fn body_survives_being_written(count in 0u16..20, six in any::<bool>()) {
             let mut desired = own(count);
             if six {
-                desired.insert("fd42::9".parse().unwrap(), Labels::new());
+                desired.insert("fd42::9".parse().unwrap(), LabelSet::new());
             }
-            let Placed { pieces, .. } = place(Vec::new(), &desired);
+            let ChunkPlacement { pieces, .. } = place(Vec::new(), &desired);
             for chunk in &pieces {
                 let bytes = chunk.encode().unwrap();
                 prop_assert_eq!(bytes.len(), chunk.len());

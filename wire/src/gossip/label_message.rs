@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::envelope::MAX_MESSAGE_BYTES;
-use super::identities::{Labels, address_len, labels, labels_len, put_labels};
+use super::identities::{LabelSet, address_len, labels, labels_len, put_labels};
 use crate::codec::{DecodeError, Reader, put_ip};
 
 /// The most addresses in one message: as many IPv6 addresses as fit.
@@ -20,13 +20,13 @@ pub enum LabelMessage {
     /// Subscribes to the labels of these addresses.
     Request(BTreeSet<IpAddr>),
     /// Subscribes to the addresses that carry all these labels.
-    Search(Labels),
+    Search(LabelSet),
     /// The labels of some of the sender's addresses.
     Update {
         /// Goes up with every change to the sender's labels in this run.
         version: u64,
         /// `None` for an address whose labels are not known, which also ends the subscription.
-        entries: BTreeMap<IpAddr, Option<Labels>>,
+        entries: BTreeMap<IpAddr, Option<LabelSet>>,
     },
     /// Acknowledges an update.
     Ack {
@@ -39,8 +39,8 @@ pub enum LabelMessage {
 
 impl LabelMessage {
     /// Packs entries into as few updates as fit a datagram each.
-    pub fn updates(version: u64, entries: impl IntoIterator<Item = (IpAddr, Option<Labels>)>) -> Vec<Self> {
-        let mut parts: Vec<BTreeMap<IpAddr, Option<Labels>>> = Vec::new();
+    pub fn updates(version: u64, entries: impl IntoIterator<Item = (IpAddr, Option<LabelSet>)>) -> Vec<Self> {
+        let mut parts: Vec<BTreeMap<IpAddr, Option<LabelSet>>> = Vec::new();
         let mut space_left = 0;
         for (address, labels) in entries {
             let len = address_len(&address) + 1 + labels.as_ref().map_or(0, |labels| 1 + labels_len(labels));
@@ -128,18 +128,18 @@ fn by_address<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
 
     fn address(number: u16) -> IpAddr {
         IpAddr::from([0xfd42, 0, 0, 0, 0, 0, 0, number])
     }
 
     fn assert_fits_and_comes_back(message: LabelMessage) {
-        let (message, mut bytes) = (Message::Labels(message), Vec::new());
+        let (message, mut bytes) = (GossipMessage::Labels(message), Vec::new());
         message.encode(&mut bytes);
         assert!(bytes.len() <= MAX_MESSAGE_BYTES, "{} bytes", bytes.len());
-        assert_eq!(Message::decode(&bytes), Ok(message));
-        assert!((0..bytes.len()).all(|length| Message::decode(&bytes[..length]).is_err()));
+        assert_eq!(GossipMessage::decode(&bytes), Ok(message));
+        assert!((0..bytes.len()).all(|length| GossipMessage::decode(&bytes[..length]).is_err()));
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn updates_of_any_size_lose_no_entry() {
         for count in 0..8 {
-            let labels: Labels = (0..count).map(|key| (format!("k{key}"), "v".repeat(63))).collect();
+            let labels: LabelSet = (0..count).map(|key| (format!("k{key}"), "v".repeat(63))).collect();
             let all: BTreeMap<_, _> = (0..200).map(|at| (address(at), (at % 3 > 0).then(|| labels.clone()))).collect();
             let mut found = BTreeMap::new();
             for update in LabelMessage::updates(7, all.clone()) {

@@ -12,7 +12,7 @@ use crate::gossip::reach::ReachMessage;
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
 use crate::membership::join::{certificate, put_certificate};
-use crate::membership::{Regrant, SignedCertificate};
+use crate::membership::{RegrantRequest, SignedCertificate};
 use crate::{HostId, Prefix};
 
 #[doc(hidden)]
@@ -75,7 +75,7 @@ pub struct VersionEntry {
 
 /// A gossip message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Message {
+pub enum GossipMessage {
     /// Asks for an answer from the address it was sent to.
     Probe {
         /// Random; echoed by the answer.
@@ -194,7 +194,7 @@ pub enum Message {
         answer: TraceAnswer,
     },
     /// Asks an issuer to change a member's grants; the reissued certificate is the answer. Sent only to hosts with an ISSUER record.
-    Regrant(Regrant),
+    Regrant(RegrantRequest),
     /// About the labels of single addresses. Sent only to hosts with the feature.
     Labels(LabelMessage),
     /// About the pods at single addresses. Sent only to Kubernetes nodes with the feature.
@@ -209,7 +209,7 @@ pub enum Message {
     Definitions(DefinitionMessage),
 }
 
-impl Message {
+impl GossipMessage {
     /// Appends the message.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind());
@@ -357,7 +357,7 @@ impl Message {
             },
             19 => Self::TraceRequest { nonce: reader.u64("nonce")?, packet: TracedPacket::decode(&mut reader)? },
             20 => Self::Trace { nonce: reader.u64("nonce")?, answer: TraceAnswer::decode(&mut reader)? },
-            21 => Self::Regrant(Regrant::decode(&mut reader)?),
+            21 => Self::Regrant(RegrantRequest::decode(&mut reader)?),
             22 => Self::Labels(LabelMessage::decode(&mut reader)?),
             23 => Self::Pods(PodMessage::decode(&mut reader)?),
             24 => Self::Pieces(ChunkMessage::decode(&mut reader)?),

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use crate::codec::{DecodeError, Reader, put_ip};
 pub use crate::dns_label::{MAX_DOMAIN_NAME_BYTES, MAX_LABEL_BYTES, is_domain_name, is_label};
 use crate::gossip::body::BodyError;
-use crate::gossip::chunks::{self, ChunkLimits, Placed};
-use crate::gossip::document::Shards;
+use crate::gossip::chunks::{self, ChunkLimits, ChunkPlacement};
+use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
 const VERSION: u8 = 1;
@@ -19,7 +19,7 @@ const VERSION: u8 = 1;
 pub const MAX_NAME_ADDRESSES: usize = 8;
 /// The kinds of records that carry names. Both have the same capacity.
 pub const NAME_KINDS: [RecordKind; 2] = [RecordKind::NAMES, RecordKind::DOTTED_NAMES];
-const SHARDS: Shards = Shards::known(RecordKind::NAMES);
+const SHARDS: ShardLimits = ShardLimits::known(RecordKind::NAMES);
 /// The most names in one record: what fits with the shortest entries.
 const MAX_NAMES: usize = 200;
 
@@ -117,7 +117,7 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
 }
 
 /// Splits a host's container names into chunks.
-pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<NamesBody> {
+pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> ChunkPlacement<NamesBody> {
     let limits = ChunkLimits { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
     let (mut first, mut further) = (Cow::Borrowed(desired), Vec::new());
     for (name, addresses) in desired.iter().filter(|(_, all)| !(1..=MAX_NAME_ADDRESSES).contains(&all.len())) {
@@ -134,7 +134,7 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
         }
     }
     let before = previous.into_iter().map(|chunk| chunk.names);
-    let Placed { mut pieces, mut left_out } =
+    let ChunkPlacement { mut pieces, mut left_out } =
         chunks::place(before, &first, limits, |name, addresses| entry_len(name, addresses));
     for &(name, ref addresses, previous_index) in &further {
         let fits = |chunk: &ContainerNames| {
@@ -152,7 +152,7 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
             None => left_out += 1,
         }
     }
-    Placed { pieces, left_out }.map(|names| NamesBody { names })
+    ChunkPlacement { pieces, left_out }.map(|names| NamesBody { names })
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub enum PodMessage {
     /// Records about some of the sender's addresses.
     Records {
         /// Why they are sent.
-        occasion: Occasion,
+        occasion: SendReason,
         /// Goes up with every change to the sender's pods in this run. The records are current as of this version.
         version: u64,
         /// The records, or parts of them.
@@ -46,7 +46,7 @@ pub enum PodMessage {
 
 /// The reason for sending records, which decides the side that retries after a loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Occasion {
+pub enum SendReason {
     /// They were asked for. The receiver asks until it has them, so it does not acknowledge them.
     Answer,
     /// They have changed, or the receiver is about to need them. The sender repeats them until they are acknowledged.
@@ -71,7 +71,7 @@ pub struct PodRecordChunk {
 impl PodMessage {
     /// Packs chunks, in their order, into messages that fit a datagram each.
     #[must_use]
-    pub fn records(occasion: Occasion, version: u64, pieces: Vec<PodRecordChunk>) -> Vec<Self> {
+    pub fn records(occasion: SendReason, version: u64, pieces: Vec<PodRecordChunk>) -> Vec<Self> {
         let mut parts: Vec<Vec<PodRecordChunk>> = Vec::new();
         let mut space_left = 0;
         for chunk in pieces {
@@ -95,7 +95,7 @@ impl PodMessage {
                 put_addresses(out, addresses);
             }
             Self::Records { occasion, version, pieces } => {
-                out.push(if *occasion == Occasion::Answer { 2 } else { 3 });
+                out.push(if *occasion == SendReason::Answer { 2 } else { 3 });
                 out.extend_from_slice(&version.to_be_bytes());
                 out.push(pieces.len().min(255) as u8);
                 pieces.iter().for_each(|chunk| chunk.encode(out));
@@ -116,8 +116,8 @@ impl PodMessage {
         };
         match reader.u8("pod message kind")? {
             1 => addresses(reader).map(Self::Request),
-            2 => records(reader, Occasion::Answer),
-            3 => records(reader, Occasion::Update),
+            2 => records(reader, SendReason::Answer),
+            3 => records(reader, SendReason::Update),
             4 => Ok(Self::Ack { version: reader.u64("pods version")?, addresses: addresses(reader)? }),
             _ => Err(DecodeError::Value { field: "pod message kind" }),
         }
@@ -164,14 +164,14 @@ impl PodRecordChunk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
 
     fn bytes_of(message: PodMessage) -> Vec<u8> {
-        let (message, mut bytes) = (Message::Pods(message), Vec::new());
+        let (message, mut bytes) = (GossipMessage::Pods(message), Vec::new());
         message.encode(&mut bytes);
         assert!(bytes.len() <= MAX_MESSAGE_BYTES, "{} bytes", bytes.len());
-        assert_eq!(Message::decode(&bytes), Ok(message));
-        assert!((0..bytes.len()).all(|length| Message::decode(&bytes[..length]).is_err()));
+        assert_eq!(GossipMessage::decode(&bytes), Ok(message));
+        assert!((0..bytes.len()).all(|length| GossipMessage::decode(&bytes[..length]).is_err()));
         bytes
     }
 
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(bytes_of(PodMessage::Request([address].into())), [23, 1, 1, 4, 10, 42, 1, 5]);
         let ack = PodMessage::Ack { version: 9, addresses: [address].into() };
         assert_eq!(bytes_of(ack), [23, 4, 0, 0, 0, 0, 0, 0, 0, 9, 1, 4, 10, 42, 1, 5]);
-        for (occasion, kind) in [(Occasion::Answer, 2), (Occasion::Update, 3)] {
+        for (occasion, kind) in [(SendReason::Answer, 2), (SendReason::Update, 3)] {
             let bytes =
                 bytes_of(PodMessage::Records { occasion, version: 9, pieces: PodRecordChunk::cut(address, 7, b"ab") });
             assert_eq!(bytes[..11], [23, kind, 0, 0, 0, 0, 0, 0, 0, 9, 1]);
@@ -196,7 +196,7 @@ mod tests {
         let records = [64, 65, 300, 700, 1024, 1025, 64, MAX_POD_BYTES + SIGNATURE_BYTES].map(record);
         let pieces = records.iter().flat_map(|record| PodRecordChunk::cut(address, 1, record)).collect();
         let mut found = Vec::new();
-        for message in PodMessage::records(Occasion::Update, 1, pieces) {
+        for message in PodMessage::records(SendReason::Update, 1, pieces) {
             let PodMessage::Records { pieces, .. } = &message else { panic!("{message:?}") };
             found.extend(pieces.iter().flat_map(|chunk| chunk.bytes.clone()));
             bytes_of(message);

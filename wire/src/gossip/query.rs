@@ -64,17 +64,17 @@ impl QueryMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
     use crate::gossip::envelope::MAX_MESSAGE_BYTES;
 
     #[test]
     fn longest_message_fits_a_datagram_and_impossible_ones_are_refused() {
         let comes_back = |part, len| {
             let (message, mut bytes) =
-                (Message::Query(QueryMessage { nonce: 7, part, bytes: vec![1; len] }), Vec::new());
+                (GossipMessage::Query(QueryMessage { nonce: 7, part, bytes: vec![1; len] }), Vec::new());
             message.encode(&mut bytes);
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
-            Message::decode(&bytes) == Ok(message)
+            GossipMessage::decode(&bytes) == Ok(message)
         };
         let chunk = |index, count| QueryPart::Piece { index, count };
         assert!(comes_back(QueryPart::Question, 0) && comes_back(chunk(15, 16), MAX_CHUNK_BYTES));

@@ -6,6 +6,9 @@ use crate::HostId;
 use crate::codec::{BODY_VERSION, DecodeError, Reader, put_socket_addr};
 use crate::gossip::body::MAX_ENDPOINTS;
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_reach::*;
+
 /// The most relays that a host publishes.
 pub const MAX_RELAYS: usize = 3;
 /// The most tokens that an issuer publishes.
@@ -71,14 +74,14 @@ pub enum ReachMessage {
         endpoints: Vec<SocketAddr>,
     },
     /// To an issuer: the joiner's address, followed by its JOIN.
-    Join(Half),
+    Join(PayloadHalf),
     /// From an issuer: the length of its answer (2 bytes), the answer, and the joiner's certificate if it was admitted.
-    JoinAnswer(Half),
+    JoinAnswer(PayloadHalf),
 }
 
 /// One half of a payload that is too large for a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Half {
+pub struct PayloadHalf {
     /// Random, and the same in a request and its answer.
     pub ticket: u64,
     /// Whether it is the second.
@@ -87,7 +90,7 @@ pub struct Half {
     pub bytes: Vec<u8>,
 }
 
-impl Half {
+impl PayloadHalf {
     /// Cuts a payload in two.
     #[must_use]
     pub fn split(ticket: u64, payload: &[u8]) -> [Self; 2] {
@@ -127,19 +130,19 @@ impl ReachMessage {
     }
 }
 
-fn half(reader: &mut Reader<'_>) -> Result<Half, DecodeError> {
+fn half(reader: &mut Reader<'_>) -> Result<PayloadHalf, DecodeError> {
     let (ticket, is_second) = (reader.u64("ticket")?, reader.count("half", 1)? == 1);
     let len = usize::from(reader.u16("half's length")?);
     if len > MAX_HALF_BYTES {
         return Err(DecodeError::TooLong { field: "half", max: MAX_HALF_BYTES });
     }
-    Ok(Half { ticket, is_second, bytes: reader.bytes("half", len)?.to_vec() })
+    Ok(PayloadHalf { ticket, is_second, bytes: reader.bytes("half", len)?.to_vec() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
     use crate::gossip::envelope::MAX_MESSAGE_BYTES;
     use crate::gossip::record::MAX_BODY_BYTES;
 
@@ -155,13 +158,13 @@ mod tests {
 
     #[test]
     fn messages_read_back_and_fit_a_datagram() {
-        let [first, second] = Half::split(7, &[3; 2 * MAX_HALF_BYTES]);
+        let [first, second] = PayloadHalf::split(7, &[3; 2 * MAX_HALF_BYTES]);
         let punch = ReachMessage::Punch { ttl: 2, endpoints: vec![([192, 0, 2, 1], 9).into()] };
-        for message in [punch, ReachMessage::Join(first), ReachMessage::JoinAnswer(second)].map(Message::Reach) {
+        for message in [punch, ReachMessage::Join(first), ReachMessage::JoinAnswer(second)].map(GossipMessage::Reach) {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
-            assert_eq!(Message::decode(&bytes), Ok(message));
+            assert_eq!(GossipMessage::decode(&bytes), Ok(message));
         }
     }
 }

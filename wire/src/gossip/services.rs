@@ -16,10 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 use crate::gossip::body::BodyError;
-use crate::gossip::chunks::{self, ChunkLimits, Placed};
-use crate::gossip::document::Shards;
+use crate::gossip::chunks::{self, ChunkLimits, ChunkPlacement};
+use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
-use crate::service::{Definition, Instance, OnFail, Span, is_service_name};
+use crate::service::{Instance, OnFail, ServiceDefinition, TimeSpan, is_service_name};
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_services::*;
 
 /// The basic body format version.
 const VERSION: u8 = 1;
@@ -27,8 +30,8 @@ const VERSION: u8 = 1;
 const WITH_COPIES: u8 = 2;
 /// The format version for definitions that say what happens to the connections of failed instances.
 const WITH_ON_FAIL: u8 = 3;
-const SERVICE_SHARDS: Shards = Shards::known(RecordKind::SERVICES);
-const DEFINITION_SHARDS: Shards = Shards::known(RecordKind::DEFINITIONS);
+const SERVICE_SHARDS: ShardLimits = ShardLimits::known(RecordKind::SERVICES);
+const DEFINITION_SHARDS: ShardLimits = ShardLimits::known(RecordKind::DEFINITIONS);
 /// The bytes available for entries, after the version and the count.
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
@@ -37,14 +40,14 @@ pub const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
 
 /// One version of a cluster-wide definition, which outlives its author. The greatest is active, so hosts agree even on a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Timed<T> {
+pub struct TimedVersion<T> {
     /// When it was written, Unix time in milliseconds.
     pub at_ms: u64,
     /// The definition; `None` for a removal.
     pub definition: Option<T>,
 }
 
-impl<T> Timed<T> {
+impl<T> TimedVersion<T> {
     /// Whether it is a removal that no host needs to remember any more.
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
@@ -53,7 +56,7 @@ impl<T> Timed<T> {
 }
 
 /// A version of a service's definition.
-pub type TimedDefinition = Timed<Definition>;
+pub type TimedDefinition = TimedVersion<ServiceDefinition>;
 
 impl TimedDefinition {
     /// Whether the service keeps the connections of failed instances, which only format 3 can express.
@@ -142,7 +145,7 @@ impl ServicesBody {
     }
 
     /// Splits a host's instances into chunks, given the `previous` chunks published. Each must fit a record.
-    pub fn place(previous: Vec<Self>, desired: &BTreeMap<String, Instance>) -> Placed<Self> {
+    pub fn place(previous: Vec<Self>, desired: &BTreeMap<String, Instance>) -> ChunkPlacement<Self> {
         let limits = ChunkLimits { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
         let previous = previous.into_iter().map(|chunk| chunk.instances);
         chunks::place(previous, desired, limits, |_, instance| len_of(instance)).map(|instances| Self { instances })
@@ -212,7 +215,7 @@ impl DefinitionsBody {
         place: &HostZone,
         desired: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
-    ) -> Placed<Self> {
+    ) -> ChunkPlacement<Self> {
         let limits = ChunkLimits { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|chunk| chunk.services);
         // The name is stored again for a copy, and again for a service that keeps connections.
@@ -220,7 +223,7 @@ impl DefinitionsBody {
             1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
         };
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
-        let Placed { pieces, left_out } = chunks::place(previous, desired, limits, len);
+        let ChunkPlacement { pieces, left_out } = chunks::place(previous, desired, limits, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: HostZone::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),
@@ -233,7 +236,7 @@ impl DefinitionsBody {
         if let Some(first) = bodies.first_mut() {
             first.place = place.clone();
         }
-        Placed { pieces: bodies, left_out }
+        ChunkPlacement { pieces: bodies, left_out }
     }
 
     /// Whether the body is empty.
@@ -244,7 +247,7 @@ impl DefinitionsBody {
 }
 
 /// How far ahead of this host's clock the time of a definition may be.
-pub const MAX_SKEW: Span = Span::from_secs(60);
+pub const MAX_SKEW: TimeSpan = TimeSpan::from_secs(60);
 
 /// How long until a definition dated too far in the future takes effect; zero means immediately.
 #[must_use]
@@ -270,13 +273,14 @@ mod tests {
     }
 
     fn said(at_ms: u64) -> TimedDefinition {
-        let definition = Definition { ports: vec!["http=80:8080".parse().unwrap()], ..Definition::default() };
+        let definition =
+            ServiceDefinition { ports: vec!["http=80:8080".parse().unwrap()], ..ServiceDefinition::default() };
         TimedDefinition { at_ms, definition: Some(definition) }
     }
 
     #[test]
     fn a_thousand_instances_come_back_from_their_records() {
-        let Placed { pieces, left_out } = ServicesBody::place(Vec::new(), &instances(1000));
+        let ChunkPlacement { pieces, left_out } = ServicesBody::place(Vec::new(), &instances(1000));
         assert!(left_out == 0 && pieces.len() < 64, "{} pieces", pieces.len());
         let mut again = BTreeMap::new();
         for chunk in &pieces {
@@ -293,7 +297,7 @@ mod tests {
         let services: BTreeMap<String, TimedDefinition> = (0..100).map(|n| (format!("s{n}"), said(n))).collect();
         let place = HostZone { zone: "a".into(), region: "west".into() };
         let copies = (0..50).map(|n| format!("s{n}")).collect();
-        let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
+        let ChunkPlacement { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
         assert!(left_out == 0 && pieces.len() > 1);
         for chunk in &pieces {
             let bytes = chunk.encode().unwrap();
@@ -309,7 +313,7 @@ mod tests {
     #[test]
     fn service_that_keeps_connections_is_named_behind_the_definitions() {
         let keeping = |said: &TimedDefinition| {
-            let definition = said.definition.clone().map(|it| Definition { on_fail: OnFail::Keep, ..it });
+            let definition = said.definition.clone().map(|it| ServiceDefinition { on_fail: OnFail::Keep, ..it });
             TimedDefinition { definition, ..said.clone() }
         };
         let (plain, kept) = (said(1), keeping(&said(1)));
@@ -335,7 +339,7 @@ mod tests {
         let many = (0..100).map(|n| (format!("{n:0>63}"), kept.clone())).collect::<BTreeMap<_, _>>();
         let copies = many.keys().cloned().collect();
         let place = HostZone { zone: "z".repeat(63), region: "r".repeat(63) };
-        let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
+        let ChunkPlacement { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
         assert!(left_out == 0 && pieces.iter().all(|chunk| chunk.encode().is_ok()));
     }
 

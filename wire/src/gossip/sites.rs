@@ -9,9 +9,12 @@ use std::hash::Hasher as _;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::edge::Table;
+use super::edge::PublishedTable;
 use super::record::RecordKind;
-use super::services::Timed;
+use super::services::TimedVersion;
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_sites::*;
 
 /// The most bytes of one definition.
 pub const MAX_TEXT_BYTES: usize = 512 * 1024;
@@ -21,7 +24,7 @@ const PART_BYTES: usize = 320;
 /// The kind of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Subject {
+pub enum SitesEntryKind {
     /// The definition of a proxy.
     Proxy,
     /// The definition of a site.
@@ -38,7 +41,7 @@ pub enum Subject {
     Settings,
 }
 
-impl Subject {
+impl SitesEntryKind {
     /// The word for it in messages.
     #[must_use]
     pub fn noun(self) -> &'static str {
@@ -54,31 +57,31 @@ impl Subject {
 }
 
 /// An entry's kind and name.
-pub type EntryKey = (Subject, String);
+pub type EntryKey = (SitesEntryKind, String);
 /// Entries by key.
-pub type Entries = BTreeMap<EntryKey, Timed<Version>>;
+pub type SitesEntries = BTreeMap<EntryKey, TimedVersion<EntryVersion>>;
 /// Parts of entries, by the hash of their key and their number.
-pub type Parts = BTreeMap<(u64, u16), Vec<u8>>;
+pub type EntryParts = BTreeMap<(u64, u16), Vec<u8>>;
 
 /// One version of a definition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version {
+pub struct EntryVersion {
     /// Its text; `None` for a removal on trial.
     pub text: Option<String>,
     /// Its trial, until it is confirmed.
-    pub trial: Option<Trial>,
+    pub trial: Option<EntryTrial>,
 }
 
 /// The end of an unconfirmed change. Every host goes back by its own clock, so the author need not be there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Trial {
+pub struct EntryTrial {
     /// When it ends, Unix time in milliseconds.
     pub until_ms: u64,
     /// The text that is active after that.
     pub before: Option<String>,
 }
 
-impl Version {
+impl EntryVersion {
     /// The active text at a time.
     #[must_use]
     pub fn text_at(&self, now_ms: u64) -> Option<&str> {
@@ -90,7 +93,7 @@ impl Version {
 
     /// Its trial, if that has not ended.
     #[must_use]
-    pub fn trial_at(&self, now_ms: u64) -> Option<&Trial> {
+    pub fn trial_at(&self, now_ms: u64) -> Option<&EntryTrial> {
         self.trial.as_ref().filter(|trial| now_ms < trial.until_ms)
     }
 
@@ -101,11 +104,11 @@ impl Version {
     }
 }
 
-/// The table of a host's [`Parts`].
+/// The table of a host's [`EntryParts`].
 #[derive(Debug)]
-pub struct Sites;
+pub struct SitesTable;
 
-impl Table for Sites {
+impl PublishedTable for SitesTable {
     const KIND: RecordKind = RecordKind::SITES;
     type Key = (u64, u16);
     type Value = Vec<u8>;
@@ -117,8 +120,8 @@ impl Table for Sites {
 
 /// Cuts entries into parts.
 #[must_use]
-pub fn emit(entries: &Entries) -> Parts {
-    let mut parts = Parts::new();
+pub fn emit(entries: &SitesEntries) -> EntryParts {
+    let mut parts = EntryParts::new();
     for entry @ ((subject, name), _) in entries {
         let mut hasher = SipHasher13::new();
         hasher.write(&[*subject as u8]);
@@ -135,7 +138,7 @@ pub fn emit(entries: &Entries) -> Parts {
 
 /// Joins parts into entries. Those that are incomplete, or of a later release's kind, are left out.
 #[must_use]
-pub fn parse(parts: &Parts) -> Entries {
+pub fn parse(parts: &EntryParts) -> SitesEntries {
     let entry = |hash: u64| {
         let numbered = parts.range((hash, 0)..=(hash, u16::MAX)).zip(0..=u16::MAX);
         let whole = numbered.take_while(|(((_, number), _), expected)| number == expected);
@@ -148,16 +151,17 @@ pub fn parse(parts: &Parts) -> Entries {
 mod tests {
     use super::*;
 
-    fn entries(count: usize, bytes: usize) -> Entries {
-        let timed = Timed { at_ms: 7, definition: Some(Version { text: Some("x".repeat(bytes)), trial: None }) };
-        (0..count).map(|n| ((Subject::Site, format!("site-{n}.example.com")), timed.clone())).collect()
+    fn entries(count: usize, bytes: usize) -> SitesEntries {
+        let timed =
+            TimedVersion { at_ms: 7, definition: Some(EntryVersion { text: Some("x".repeat(bytes)), trial: None }) };
+        (0..count).map(|n| ((SitesEntryKind::Site, format!("site-{n}.example.com")), timed.clone())).collect()
     }
 
     #[test]
     fn small_and_large_entries_come_back_through_a_document() {
         for desired in [entries(500, 40), entries(1, MAX_TEXT_BYTES)] {
-            let placed = Sites::bodies(Vec::new(), &emit(&desired));
-            let parts: Parts = placed.pieces.iter().flat_map(|body| Sites::decode(body).unwrap()).collect();
+            let placed = SitesTable::bodies(Vec::new(), &emit(&desired));
+            let parts: EntryParts = placed.pieces.iter().flat_map(|body| SitesTable::decode(body).unwrap()).collect();
             assert_eq!((placed.left_out, parse(&parts) == desired), (0, true));
         }
     }
@@ -172,8 +176,8 @@ mod tests {
 
     #[test]
     fn unconfirmed_text_gives_way_to_the_one_before() {
-        let trial = Some(Trial { until_ms: 10, before: Some("old".into()) });
-        let version = Version { text: Some("new".into()), trial };
+        let trial = Some(EntryTrial { until_ms: 10, before: Some("old".into()) });
+        let version = EntryVersion { text: Some("new".into()), trial };
         assert_eq!([version.text_at(9), version.text_at(10)], [Some("new"), Some("old")]);
     }
 }

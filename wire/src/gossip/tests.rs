@@ -6,13 +6,15 @@ use proptest::prelude::*;
 
 use super::body::{HostBody, RouteAnnouncement, RoutesBody};
 use super::codec::Reader;
-use super::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent, MAX_MESSAGE_BYTES, MAX_SENT_BYTES};
-use super::message::{DIGEST_BUCKETS, MAX_VERSION_ENTRIES, Message, PlainStatus, RouteVerdict, VersionEntry};
+use super::envelope::{
+    Envelope, IntroduceAckContent, IntroduceContent, MAX_MESSAGE_BYTES, MAX_SENT_BYTES, SealedContent,
+};
+use super::message::{DIGEST_BUCKETS, GossipMessage, MAX_VERSION_ENTRIES, PlainStatus, RouteVerdict, VersionEntry};
 use super::record::{MAX_BODY_BYTES, Record, RecordKey, RecordKind};
 use super::trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
 use super::{DecodeError, body};
 use crate::membership::tests::certificate;
-use crate::membership::{GrantAction, Regrant, Serial};
+use crate::membership::{GrantAction, RegrantRequest, SerialNumber};
 use crate::{Encapsulation, HostId, Mtu, Prefix};
 
 fn socket_addr() -> impl Strategy<Value = SocketAddr> {
@@ -49,7 +51,7 @@ fn record() -> impl Strategy<Value = Record> {
     )
 }
 
-fn message() -> impl Strategy<Value = Message> {
+fn message() -> impl Strategy<Value = GossipMessage> {
     let plain = prop_oneof![
         Just(PlainStatus::Unknown),
         Just(PlainStatus::Ipip),
@@ -59,57 +61,56 @@ fn message() -> impl Strategy<Value = Message> {
     let verdict = prop_oneof![Just(RouteVerdict::Accepted), Just(RouteVerdict::Lost), Just(RouteVerdict::TooMany)];
     let keys = || proptest::collection::btree_set(key(), 0..20);
     prop_oneof![
-        (any::<u64>(), plain.clone()).prop_map(|(nonce, plain)| Message::Probe { nonce, plain }),
-        (any::<u64>(), plain, proptest::option::of(socket_addr())).prop_map(|(nonce, plain, observed)| Message::Ack {
-            nonce,
-            plain,
-            observed
-        }),
-        (any::<u64>(), any::<[u8; 16]>()).prop_map(|(nonce, id)| Message::IndirectProbe { nonce, target: HostId(id) }),
-        (any::<u64>(), any::<[u8; 16]>()).prop_map(|(nonce, id)| Message::IndirectAck { nonce, target: HostId(id) }),
-        any::<u64>().prop_map(|seed| Message::Digest(Box::new([seed; DIGEST_BUCKETS]))),
+        (any::<u64>(), plain.clone()).prop_map(|(nonce, plain)| GossipMessage::Probe { nonce, plain }),
+        (any::<u64>(), plain, proptest::option::of(socket_addr()))
+            .prop_map(|(nonce, plain, observed)| GossipMessage::Ack { nonce, plain, observed }),
+        (any::<u64>(), any::<[u8; 16]>())
+            .prop_map(|(nonce, id)| GossipMessage::IndirectProbe { nonce, target: HostId(id) }),
+        (any::<u64>(), any::<[u8; 16]>())
+            .prop_map(|(nonce, id)| GossipMessage::IndirectAck { nonce, target: HostId(id) }),
+        any::<u64>().prop_map(|seed| GossipMessage::Digest(Box::new([seed; DIGEST_BUCKETS]))),
         (0u8..64, proptest::option::of(key()), proptest::option::of(key()), keys(), any::<u64>()).prop_map(
-            |(bucket, after, through, keys, version)| Message::Versions {
+            |(bucket, after, through, keys, version)| GossipMessage::Versions {
                 bucket,
                 after,
                 through,
                 entries: keys.into_iter().map(|key| VersionEntry { key, version, hash: !version }).collect(),
             }
         ),
-        keys().prop_map(|keys| Message::Want(keys.into_iter().collect())),
-        proptest::collection::vec(record(), 0..4).prop_map(Message::Records),
-        any::<[u8; 16]>().prop_map(|id| Message::Suspect { host: HostId(id) }),
-        Just(Message::Leave),
+        keys().prop_map(|keys| GossipMessage::Want(keys.into_iter().collect())),
+        proptest::collection::vec(record(), 0..4).prop_map(GossipMessage::Records),
+        any::<[u8; 16]>().prop_map(|id| GossipMessage::Suspect { host: HostId(id) }),
+        Just(GossipMessage::Leave),
         (any::<[u8; 16]>(), any::<u64>(), prefix(), prop_oneof![Just(GrantAction::Give), Just(GrantAction::End)])
-            .prop_map(|(member, serial, prefix, action)| Message::Regrant(Regrant {
+            .prop_map(|(member, serial, prefix, action)| GossipMessage::Regrant(RegrantRequest {
                 member: HostId(member),
-                serial: Serial(serial),
+                serial: SerialNumber(serial),
                 prefix,
                 action
             })),
-        any::<u64>().prop_map(|version| Message::VerdictRequest { version }),
-        any::<u64>().prop_map(|nonce| Message::ClockRequest { nonce }),
-        any::<u64>().prop_map(|nonce| Message::CertificateRequest { nonce }),
+        any::<u64>().prop_map(|version| GossipMessage::VerdictRequest { version }),
+        any::<u64>().prop_map(|nonce| GossipMessage::ClockRequest { nonce }),
+        any::<u64>().prop_map(|nonce| GossipMessage::CertificateRequest { nonce }),
         (any::<u64>(), certificate())
-            .prop_map(|(nonce, certificate)| Message::Certificate { nonce, certificate: Box::new(certificate) }),
-        (any::<u64>(), any::<u64>()).prop_map(|(nonce, unix_ms)| Message::Clock { nonce, unix_ms }),
-        any::<u64>().prop_map(|nonce| Message::PathProbe { nonce }),
+            .prop_map(|(nonce, certificate)| GossipMessage::Certificate { nonce, certificate: Box::new(certificate) }),
+        (any::<u64>(), any::<u64>()).prop_map(|(nonce, unix_ms)| GossipMessage::Clock { nonce, unix_ms }),
+        any::<u64>().prop_map(|nonce| GossipMessage::PathProbe { nonce }),
         (any::<u64>(), any::<(u8, u32, u32, u16, u16)>(), any::<(u16, bool)>()).prop_map(
             |(nonce, (protocol, src, dst, src_port, dst_port), (size, may_fragment))| {
                 let ip = |bits: u32| IpAddr::V4(Ipv4Addr::from(bits));
                 let (src, dst) = (ip(src), ip(dst));
                 let packet = TracedPacket { protocol, src, dst, src_port, dst_port, size, may_fragment };
-                Message::TraceRequest { nonce, packet }
+                GossipMessage::TraceRequest { nonce, packet }
             }
         ),
         (any::<u64>(), proptest::collection::vec(("[a-z]{1,16}", "[ -~]{0,112}"), 0..=8)).prop_map(|(nonce, steps)| {
             let step = |(name, text): (String, String)| TraceStep { name, outcome: TraceOutcome::Denied, text };
-            Message::Trace { nonce, answer: TraceAnswer { steps: steps.into_iter().map(step).collect() } }
+            GossipMessage::Trace { nonce, answer: TraceAnswer { steps: steps.into_iter().map(step).collect() } }
         }),
         (any::<u64>(), proptest::option::of(socket_addr()))
-            .prop_map(|(nonce, observed)| Message::PathAck { nonce, observed }),
+            .prop_map(|(nonce, observed)| GossipMessage::PathAck { nonce, observed }),
         (any::<u64>(), proptest::collection::btree_map(prefix(), verdict, 0..20))
-            .prop_map(|(version, entries)| Message::Verdicts { version, entries: entries.into_iter().collect() }),
+            .prop_map(|(version, entries)| GossipMessage::Verdicts { version, entries: entries.into_iter().collect() }),
     ]
 }
 
@@ -145,9 +146,9 @@ proptest! {
     fn message_decodes_to_itself(message in message()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        prop_assert_eq!(Message::decode(&bytes), Ok(message));
+        prop_assert_eq!(GossipMessage::decode(&bytes), Ok(message));
         bytes.push(0);
-        prop_assert!(Message::decode(&bytes).is_err());
+        prop_assert!(GossipMessage::decode(&bytes).is_err());
     }
 
     #[test]
@@ -161,7 +162,7 @@ proptest! {
         if let Some(first) = bytes.first_mut() {
             *first = kind;
         }
-        if let Ok(message) = Message::decode(&bytes) {
+        if let Ok(message) = GossipMessage::decode(&bytes) {
             let mut again = Vec::new();
             message.encode(&mut again);
             prop_assert_eq!(again, bytes.clone());
@@ -169,7 +170,7 @@ proptest! {
         let _ = Envelope::parse(&bytes);
         let _ = HostBody::decode(&bytes);
         let _ = RoutesBody::decode(&bytes);
-        let _ = Content::decode(&bytes);
+        let _ = SealedContent::decode(&bytes);
         let _ = IntroduceContent::decode(&bytes);
         let _ = IntroduceAckContent::decode(&bytes);
     }
@@ -180,7 +181,7 @@ proptest! {
         message.encode(&mut bytes);
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
-        if let Ok(other) = Message::decode(&bytes) {
+        if let Ok(other) = GossipMessage::decode(&bytes) {
             let mut again = Vec::new();
             other.encode(&mut again);
             prop_assert_eq!(again, bytes);
@@ -190,10 +191,10 @@ proptest! {
 
     #[test]
     fn content_decodes_to_itself(epoch in any::<u64>(), sequence in any::<u64>(), message in proptest::collection::vec(any::<u8>(), 0..100)) {
-        let content = Content { boot_epoch: epoch, sequence, message: &message };
+        let content = SealedContent { boot_epoch: epoch, sequence, message: &message };
         let bytes = content.encode();
         prop_assert_eq!(bytes.len() % 16, 0);
-        prop_assert_eq!(Content::decode(&bytes), Ok(content));
+        prop_assert_eq!(SealedContent::decode(&bytes), Ok(content));
     }
 }
 
@@ -244,7 +245,7 @@ fn full_routes_record_fits_one_datagram() {
     let key = RecordKey { owner: HostId([0; 16]), kind: RecordKind::ROUTES, shard: 0 };
     let record = Record { key, version: 1, body: vec![0; MAX_BODY_BYTES], signature: [0; 64] };
     let mut bytes = Vec::new();
-    Message::Records(vec![record]).encode(&mut bytes);
+    GossipMessage::Records(vec![record]).encode(&mut bytes);
     assert!(bytes.len() <= MAX_MESSAGE_BYTES, "{} > {MAX_MESSAGE_BYTES}", bytes.len());
 }
 
@@ -256,7 +257,8 @@ fn full_version_list_fits_one_datagram() {
         hash: 2,
     };
     let entries: Vec<_> = (0..MAX_VERSION_ENTRIES as u8).map(entry).collect();
-    let message = Message::Versions { bucket: 0, after: Some(entry(0).key), through: Some(entry(29).key), entries };
+    let message =
+        GossipMessage::Versions { bucket: 0, after: Some(entry(0).key), through: Some(entry(29).key), entries };
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     assert!(bytes.len() <= MAX_MESSAGE_BYTES, "{} > {MAX_MESSAGE_BYTES}", bytes.len());

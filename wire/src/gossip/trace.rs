@@ -157,27 +157,27 @@ impl TraceAnswer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
     use crate::gossip::envelope::MAX_MESSAGE_BYTES;
 
     #[test]
     fn longest_answer_fits_one_datagram_and_reads_back() {
         let step = TraceStep::new("a name that is too long", TraceOutcome::Dropped, &"long \u{e9}\n".repeat(100));
         assert!(step.text.ends_with("...") && step.text.len() == MAX_STEP_TEXT, "{step:?}");
-        let message = Message::Trace { nonce: 7, answer: TraceAnswer { steps: vec![step; MAX_STEPS] } };
+        let message = GossipMessage::Trace { nonce: 7, answer: TraceAnswer { steps: vec![step; MAX_STEPS] } };
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert!(bytes.len() <= MAX_MESSAGE_BYTES, "{} bytes", bytes.len());
-        assert_eq!(Message::decode(&bytes), Ok(message));
+        assert_eq!(GossipMessage::decode(&bytes), Ok(message));
     }
 
     #[test]
     fn texts_that_a_terminal_would_obey_are_refused() {
         let answer = TraceAnswer { steps: vec![TraceStep::new("path", TraceOutcome::Pass, "x")] };
         let mut bytes = Vec::new();
-        Message::Trace { nonce: 7, answer }.encode(&mut bytes);
+        GossipMessage::Trace { nonce: 7, answer }.encode(&mut bytes);
         *bytes.last_mut().expect("a text") = 0x1b;
-        assert_eq!(Message::decode(&bytes), Err(DecodeError::Value { field: "step text" }));
+        assert_eq!(GossipMessage::decode(&bytes), Err(DecodeError::Value { field: "step text" }));
     }
 
     #[test]
@@ -192,11 +192,11 @@ mod tests {
             may_fragment: false,
         };
         let mut bytes = Vec::new();
-        Message::TraceRequest { nonce: 7, packet }.encode(&mut bytes);
-        assert_eq!(Message::decode(&bytes), Ok(Message::TraceRequest { nonce: 7, packet }));
+        GossipMessage::TraceRequest { nonce: 7, packet }.encode(&mut bytes);
+        assert_eq!(GossipMessage::decode(&bytes), Ok(GossipMessage::TraceRequest { nonce: 7, packet }));
         let mixed = TracedPacket { dst: "fd42::5".parse().expect("an address"), ..packet };
         bytes.clear();
-        Message::TraceRequest { nonce: 7, packet: mixed }.encode(&mut bytes);
-        assert_eq!(Message::decode(&bytes), Err(DecodeError::Value { field: "traced destination" }));
+        GossipMessage::TraceRequest { nonce: 7, packet: mixed }.encode(&mut bytes);
+        assert_eq!(GossipMessage::decode(&bytes), Err(DecodeError::Value { field: "traced destination" }));
     }
 }

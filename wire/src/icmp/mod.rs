@@ -16,10 +16,10 @@ mod tests;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-pub use quote::{Quote, QuotedTransport, reported_mtu};
+pub use quote::{QuotedPacket, QuotedTransport, reported_mtu};
 
 use crate::checksum;
-use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, Sctp, TcpFlags, Transport, protocol};
+use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, SctpHeader, TcpFlags, Transport, protocol};
 
 #[doc(hidden)]
 pub use crate::former_names::icmp::*;
@@ -155,18 +155,19 @@ pub fn build_sctp_abort(original: &[u8], headers: &Headers, out: &mut [u8]) -> u
         return 0;
     };
     let (chunk, chunk_flags, tag) = match sctp.chunk {
-        Sctp::ABORT | Sctp::SHUTDOWN_COMPLETE | Sctp::COOKIE_ACK | Sctp::ERROR => return 0,
-        Sctp::INIT => {
-            let value = original.get(usize::from(headers.l4_offset) + Sctp::MIN_LEN..usize::from(headers.total_len));
+        SctpHeader::ABORT | SctpHeader::SHUTDOWN_COMPLETE | SctpHeader::COOKIE_ACK | SctpHeader::ERROR => return 0,
+        SctpHeader::INIT => {
+            let value =
+                original.get(usize::from(headers.l4_offset) + SctpHeader::MIN_LEN..usize::from(headers.total_len));
             let Some(initiate_tag) = value.and_then(<[u8]>::first_chunk).filter(|_| sctp.is_init()) else { return 0 };
-            (Sctp::ABORT, 0, u32::from_be_bytes(*initiate_tag))
+            (SctpHeader::ABORT, 0, u32::from_be_bytes(*initiate_tag))
         }
-        Sctp::SHUTDOWN_ACK => (Sctp::SHUTDOWN_COMPLETE, Sctp::REFLECTED, sctp.tag),
-        _ => (Sctp::ABORT, Sctp::REFLECTED, sctp.tag),
+        SctpHeader::SHUTDOWN_ACK => (SctpHeader::SHUTDOWN_COMPLETE, SctpHeader::REFLECTED, sctp.tag),
+        _ => (SctpHeader::ABORT, SctpHeader::REFLECTED, sctp.tag),
     };
     let ip_len = crate::ipip::outer_len(headers.src);
-    let Some(packet) = out.get_mut(..ip_len + Sctp::MIN_LEN) else { return 0 };
-    let answer = Sctp { src_port: sctp.dst_port, dst_port: sctp.src_port, tag, chunk, chunk_flags };
+    let Some(packet) = out.get_mut(..ip_len + SctpHeader::MIN_LEN) else { return 0 };
+    let answer = SctpHeader { src_port: sctp.dst_port, dst_port: sctp.src_port, tag, chunk, chunk_flags };
     packet[ip_len..].copy_from_slice(&answer.emit(0));
     crate::crc32c::fill(&mut packet[ip_len..]);
     write_ip_header(packet, headers.dst, headers.src, protocol::SCTP, 0)
@@ -288,6 +289,6 @@ fn write_ip_header(packet: &mut [u8], src: IpAddr, dst: IpAddr, protocol: u8, to
     let Some(payload_len) = packet.len().checked_sub(ip_len).and_then(|len| u16::try_from(len).ok()) else {
         return 0;
     };
-    let header = crate::ipip::Outer { src, dst, protocol, tos, ttl: REPLY_TTL, payload_len };
+    let header = crate::ipip::OuterHeader { src, dst, protocol, tos, ttl: REPLY_TTL, payload_len };
     header.emit(packet).map_or(0, |_| packet.len())
 }

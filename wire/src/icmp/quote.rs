@@ -6,12 +6,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::packet::extension::Chain;
+use crate::packet::extension::ExtensionChain;
 use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, Transport, protocol};
 
 /// The packet an error is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Quote {
+pub struct QuotedPacket {
     /// Its source: the host the error is sent to, unless an address was translated on the way.
     pub src: IpAddr,
     /// Its destination.
@@ -69,7 +69,7 @@ pub enum QuotedTransport {
     LaterFragment,
 }
 
-impl Quote {
+impl QuotedPacket {
     /// Reads the quote of an error; `headers` must come from this packet.
     ///
     /// Returns `None` if the packet is not an error, quotes less than the IP header plus eight bytes, or quotes a
@@ -109,7 +109,7 @@ impl Quote {
             return None;
         }
         let total_len = 40 + u32::from(u16::from_be_bytes([fixed[4], fixed[5]]));
-        let chain = Chain::walk(quoted, fixed[6], u16::try_from(total_len).unwrap_or(u16::MAX)).ok()?;
+        let chain = ExtensionChain::walk(quoted, fixed[6], u16::try_from(total_len).unwrap_or(u16::MAX)).ok()?;
         let is_later = chain.fragment.is_some_and(|fragment| fragment.offset_bytes != 0);
         let l4 = quoted.get(usize::from(chain.l4_offset)..)?;
         let address = |at: usize| {

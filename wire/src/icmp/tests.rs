@@ -58,7 +58,7 @@ fn every_error_quotes_the_original_up_to_its_limit() {
                 assert_eq!(len, (original.len() + overhead).min(max));
                 assert_eq!((answer.src, answer.dst), (router(&headers), headers.src));
                 assert_eq!(out[overhead..len], original[..len - overhead]);
-                let quote = Quote::parse(&out[..len], &answer).unwrap();
+                let quote = QuotedPacket::parse(&out[..len], &answer).unwrap();
                 assert_eq!((quote.src, quote.dst, quote.protocol), (headers.src, headers.dst, 17));
                 assert_eq!(quote.ports(), Some((1000, 53)));
                 assert_eq!(usize::from(quote.offset), overhead);
@@ -129,7 +129,7 @@ fn errors_redirects_later_fragments_and_groups_are_never_answered() {
         }
         let other = if v6 { ROUTER4 } else { "fd42::1".parse().unwrap() };
         assert_eq!(build_unreachable(&original, &headers, other, &mut out), 0, "other family");
-        let fragment = |offset_bytes| Some(crate::packet::Fragment { id: 1, offset_bytes, more: true });
+        let fragment = |offset_bytes| Some(crate::packet::FragmentInfo { id: 1, offset_bytes, more: true });
         assert_eq!(answer(&original, &Headers { fragment: fragment(8), ..headers }), 0, "later fragment");
         assert!(answer(&original, &Headers { fragment: fragment(0), ..headers }) > 0, "first fragment");
     }
@@ -245,7 +245,7 @@ fn quote_of_a_first_ipv6_fragment_is_read_past_its_cut_end() {
     let mut out = [0; 1500];
     let len = build_too_big(&bytes, &headers, "fd42::1".parse().unwrap(), 1280, &mut out);
     assert_eq!(len, 1280);
-    let quote = Quote::parse(&out[..len], &Headers::parse(&out[..len]).unwrap()).unwrap();
+    let quote = QuotedPacket::parse(&out[..len], &Headers::parse(&out[..len]).unwrap()).unwrap();
     assert_eq!((quote.ports(), quote.l4_offset), (Some((9, 10)), 96));
 }
 
@@ -256,7 +256,7 @@ fn quote_shorter_than_eight_bytes_or_of_the_other_family_is_refused() {
         let mut bytes = Vec::new();
         let builder = PacketBuilder::ipv4([10; 4], [11; 4], 9).icmpv4_raw(3, 4, [0, 0, 5, 0]);
         builder.write(&mut bytes, quoted).unwrap();
-        Quote::parse(&bytes, &Headers::parse(&bytes).unwrap())
+        QuotedPacket::parse(&bytes, &Headers::parse(&bytes).unwrap())
     };
     assert!(wrap(&original[..28]).is_some());
     assert_eq!(wrap(&original[..27]), None);
@@ -296,7 +296,7 @@ proptest! {
             if len > 0 {
                 checked(&out[..len]);
             }
-            let _ = (Quote::parse(&bytes, &headers), reported_mtu(&bytes, &headers));
+            let _ = (QuotedPacket::parse(&bytes, &headers), reported_mtu(&bytes, &headers));
         }
     }
 }

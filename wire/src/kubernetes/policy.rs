@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
 use crate::packet::protocol;
-use crate::policy::Requests;
+use crate::policy::RequestMatcher;
 
 #[doc(hidden)]
 pub use crate::former_names::kubernetes_policy::*;
@@ -26,9 +26,9 @@ pub const HTTP_AUDIT_ANNOTATION: &str = "overlay/http-audit";
 /// The labels of a Kubernetes object. A value may be empty.
 pub type ObjectLabels = BTreeMap<String, String>;
 
-/// The comparison that a [`Requirement`] applies to a label.
+/// The comparison that a [`LabelRequirement`] applies to a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Operator {
+pub enum LabelOperator {
     /// The label has one of the values.
     In,
     /// The label is missing, or has none of the values.
@@ -41,11 +41,11 @@ pub enum Operator {
 
 /// One condition of a [`LabelSelector`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Requirement {
+pub struct LabelRequirement {
     /// The label's key.
     pub key: String,
     /// The comparison.
-    pub operator: Operator,
+    pub operator: LabelOperator,
     /// The values for `In` and `NotIn`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub values: BTreeSet<String>,
@@ -53,19 +53,19 @@ pub struct Requirement {
 
 /// Selects the objects that meet all its requirements. Without any, it selects every object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LabelSelector(pub Vec<Requirement>);
+pub struct LabelSelector(pub Vec<LabelRequirement>);
 
 impl LabelSelector {
     /// Whether it selects an object with these labels.
     #[must_use]
     pub fn matches(&self, labels: &ObjectLabels) -> bool {
-        self.0.iter().all(|Requirement { key, operator, values }| {
+        self.0.iter().all(|LabelRequirement { key, operator, values }| {
             let value = labels.get(key);
             match operator {
-                Operator::In => value.is_some_and(|value| values.contains(value)),
-                Operator::NotIn => value.is_none_or(|value| !values.contains(value)),
-                Operator::Exists => value.is_some(),
-                Operator::DoesNotExist => value.is_none(),
+                LabelOperator::In => value.is_some_and(|value| values.contains(value)),
+                LabelOperator::NotIn => value.is_none_or(|value| !values.contains(value)),
+                LabelOperator::Exists => value.is_some(),
+                LabelOperator::DoesNotExist => value.is_none(),
             }
         })
     }
@@ -74,7 +74,7 @@ impl LabelSelector {
 /// The namespaces that a [`PodSet`] looks in.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Namespaces {
+pub enum NamespaceSelector {
     /// The one with this name.
     Named(String),
     /// Namespaces with these labels.
@@ -85,7 +85,7 @@ pub enum Namespaces {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PodSet {
     /// Where they are.
-    pub namespaces: Namespaces,
+    pub namespaces: NamespaceSelector,
     /// Their labels.
     pub pods: LabelSelector,
 }
@@ -93,7 +93,7 @@ pub struct PodSet {
 /// The other end of a flow, as a rule names it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Party {
+pub enum PolicyPeer {
     /// Every address.
     Anyone,
     /// Pods of this cluster.
@@ -150,7 +150,7 @@ impl PolicyProtocol {
 /// The traffic that a rule matches, by its destination port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ports {
+pub enum PolicyPorts {
     /// Every IP protocol and port.
     All,
     /// A range. 0 to 65,535 stands for the whole protocol.
@@ -192,23 +192,23 @@ pub struct PolicyRule {
     /// Its action.
     pub action: RuleAction,
     /// The sources of an ingress rule, or the destinations of an egress rule.
-    pub parties: Vec<Party>,
+    pub parties: Vec<PolicyPeer>,
     /// The traffic.
-    pub ports: Vec<Ports>,
+    pub ports: Vec<PolicyPorts>,
 }
 
 impl PolicyRule {
     /// The rule that replaces a `Deny` or a `Pass` that cannot be enforced as it was written.
     #[must_use]
     pub fn denying_all(name: String) -> Self {
-        Self { name, action: RuleAction::Deny, parties: vec![Party::Anyone], ports: vec![Ports::All] }
+        Self { name, action: RuleAction::Deny, parties: vec![PolicyPeer::Anyone], ports: vec![PolicyPorts::All] }
     }
 }
 
 /// The tier of a policy. Tiers are evaluated in this order, and ties in the order of the policies' keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tier {
+pub enum PolicyTier {
     /// A ClusterNetworkPolicy before all NetworkPolicies, with its priority.
     Admin(i32),
     /// A NetworkPolicy.
@@ -243,9 +243,9 @@ impl fmt::Display for PolicyDirection {
 
 /// A NetworkPolicy, keyed `NAMESPACE/NAME`, or a ClusterNetworkPolicy, keyed `NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policy {
+pub struct KubernetesPolicy {
     /// Its tier, which sets the order of evaluation.
-    pub tier: Tier,
+    pub tier: PolicyTier,
     /// The pods that it applies to.
     pub subject: PodSet,
     /// Its egress rules, in the object's order. A NetworkPolicy isolates its pods if this is present, even as an empty list.
@@ -266,7 +266,7 @@ pub struct Policy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestLimit {
     /// The lines of its annotation, at least one. A request passes if any of them covers it.
-    pub requests: Vec<Requests>,
+    pub requests: Vec<RequestMatcher>,
     /// Whether other requests are only reported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub audit: bool,
@@ -280,7 +280,7 @@ impl RequestLimit {
     }
 }
 
-impl Policy {
+impl KubernetesPolicy {
     /// Its rules for one direction.
     #[must_use]
     pub fn rules(&self, direction: PolicyDirection) -> Option<&[PolicyRule]> {
@@ -293,7 +293,7 @@ impl Policy {
     /// The kind of its Kubernetes object.
     #[must_use]
     pub fn kind(&self) -> &'static str {
-        if self.tier == Tier::Namespace { "NetworkPolicy" } else { "ClusterNetworkPolicy" }
+        if self.tier == PolicyTier::Namespace { "NetworkPolicy" } else { "ClusterNetworkPolicy" }
     }
 }
 
@@ -346,7 +346,7 @@ pub struct SelectableNode {
 pub struct PolicyChanges {
     /// Policies of both kinds.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub policies: BTreeMap<String, Option<Policy>>,
+    pub policies: BTreeMap<String, Option<KubernetesPolicy>>,
     /// The labels of namespaces, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub namespaces: BTreeMap<String, Option<ObjectLabels>>,
@@ -363,7 +363,7 @@ pub struct PolicyChanges {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyTables {
     /// All policies of the cluster.
-    pub policies: BTreeMap<String, Arc<Policy>>,
+    pub policies: BTreeMap<String, Arc<KubernetesPolicy>>,
     /// All namespaces.
     pub namespaces: BTreeMap<String, Arc<ObjectLabels>>,
     /// All nodes, or none.

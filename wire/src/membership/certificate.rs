@@ -15,6 +15,9 @@ use crate::codec::{BODY_VERSION, BodyError, DecodeError, MAX_NAME_BYTES, Reader,
 use crate::grant::{Grant, GrantKind};
 use crate::id::HostIdError;
 
+#[doc(hidden)]
+pub use crate::former_names::membership_certificate::*;
+
 /// The largest signed certificate, so that it fits an INTRODUCE beside a HOST record.
 pub const MAX_CERTIFICATE_BYTES: usize = 400;
 /// The current certificate format version.
@@ -77,9 +80,9 @@ impl<'de> Deserialize<'de> for CaId {
 
 /// A serial number: the issuer's slot in the upper 16 bits, that issuer's counter in the lower 48. Never used twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Serial(pub u64);
+pub struct SerialNumber(pub u64);
 
-impl Serial {
+impl SerialNumber {
     /// The largest counter.
     pub const MAX_COUNTER: u64 = (1 << 48) - 1;
 
@@ -102,7 +105,7 @@ impl Serial {
     }
 }
 
-impl fmt::Display for Serial {
+impl fmt::Display for SerialNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{}.{}", self.slot(), self.counter()))
     }
@@ -110,9 +113,9 @@ impl fmt::Display for Serial {
 
 /// A member's rights besides carrying packets. Unknown bits are preserved and ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Rights(pub u16);
+pub struct MemberRights(pub u16);
 
-impl Rights {
+impl MemberRights {
     /// No right.
     pub const NONE: Self = Self(0);
     /// Its host holds the authority's key, admits members and renews certificates.
@@ -139,7 +142,7 @@ impl Rights {
     }
 }
 
-impl BitOr for Rights {
+impl BitOr for MemberRights {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
@@ -147,14 +150,14 @@ impl BitOr for Rights {
     }
 }
 
-impl fmt::Debug for Rights {
+impl fmt::Debug for MemberRights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.names().collect::<Vec<_>>().join("+"))
     }
 }
 
 /// Labels of a member, by key; keys and values are 1 to 31 printable ASCII characters without spaces or `=`.
-pub type Labels = BTreeMap<String, String>;
+pub type MemberLabels = BTreeMap<String, String>;
 
 /// An authority's statement about one member.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -166,18 +169,18 @@ pub struct Certificate {
     /// The member's name, 1 to 63 printable ASCII characters without spaces.
     pub name: String,
     /// The number of this certificate.
-    pub serial: Serial,
+    pub serial: SerialNumber,
     /// The serial of the member's first certificate, preserved by renewals. The lower one wins a conflict between
     /// owners.
-    pub admitted: Serial,
+    pub admitted: SerialNumber,
     /// The prefixes that the member may announce, ascending, at most 8.
     pub grants: Vec<Grant>,
     /// How many prefixes it may claim, 1 to 64.
     pub max_prefixes: u8,
     /// The labels that policy selectors can match.
-    pub labels: Labels,
+    pub labels: MemberLabels,
     /// Its rights.
-    pub rights: Rights,
+    pub rights: MemberRights,
     /// The first second of validity, Unix time.
     pub not_before: u64,
     /// The first second after the validity, Unix time.
@@ -194,13 +197,13 @@ impl Certificate {
     /// Whether an administrator or Kubernetes has given the member its name.
     #[must_use]
     pub fn is_name_granted(&self) -> bool {
-        self.rights.contains(Rights::NAME_GRANTED) || self.labels.contains_key(crate::kubernetes::NODE_LABEL)
+        self.rights.contains(MemberRights::NAME_GRANTED) || self.labels.contains_key(crate::kubernetes::NODE_LABEL)
     }
 
     /// Whether the member gets none of the rights that go by its name.
     #[must_use]
     pub fn is_name_withheld(&self) -> bool {
-        self.rights.contains(Rights::NAME_CLAIMED) && !self.is_name_granted()
+        self.rights.contains(MemberRights::NAME_CLAIMED) && !self.is_name_granted()
     }
 
     /// Whether `unix_now` lies in the first third of the validity.
@@ -297,12 +300,12 @@ impl SignedCertificate {
             ca: CaId(reader.array("authority")?),
             identity: reader.array("certified identity")?,
             name: reader.name("certified name", MAX_NAME_BYTES)?,
-            serial: Serial(reader.u64("serial")?),
-            admitted: Serial(reader.u64("first serial")?),
+            serial: SerialNumber(reader.u64("serial")?),
+            admitted: SerialNumber(reader.u64("first serial")?),
             grants: grants(&mut reader)?,
             max_prefixes: reader.u8("prefix count")?,
             labels: labels(&mut reader)?,
-            rights: Rights(reader.u16("rights")?),
+            rights: MemberRights(reader.u16("rights")?),
             not_before: reader.u64("not before")?,
             not_after: reader.u64("not after")?,
         };
@@ -356,7 +359,7 @@ pub fn grants(reader: &mut Reader<'_>) -> Result<Vec<Grant>, DecodeError> {
 }
 
 /// Appends labels: count, then key and value of each.
-pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
+pub fn put_labels(out: &mut Vec<u8>, labels: &MemberLabels) {
     out.push(labels.len().min(255) as u8);
     for (key, value) in labels {
         put_name(out, key);
@@ -368,8 +371,8 @@ pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
 ///
 /// # Errors
 /// When too many, out of order, or not valid.
-pub fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
-    let mut labels = Labels::new();
+pub fn labels(reader: &mut Reader<'_>) -> Result<MemberLabels, DecodeError> {
+    let mut labels = MemberLabels::new();
     for _ in 0..reader.count("labels", MAX_LABELS)? {
         let key = reader.name("label key", MAX_LABEL_BYTES)?;
         let value = reader.name("label value", MAX_LABEL_BYTES)?;

@@ -19,6 +19,9 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::former_names::membership_document::*;
+
 const HEAD: &str = "overlay policy ";
 const VERSION: &str = "1";
 /// The longest text of rules, with comments.
@@ -31,7 +34,7 @@ pub const MAX_TRIAL_SECS: u32 = 86_400;
 /// How a revision was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PolicyMade {
+pub enum RevisionOrigin {
     /// From a file.
     Applied,
     /// It confirms that revision, with the same rules.
@@ -64,7 +67,7 @@ pub struct PolicyTrial {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PolicyDocument {
     /// How it was created.
-    pub made: PolicyMade,
+    pub made: RevisionOrigin,
     /// The rules as written. `None` means no cluster-wide policy, so each host's own applies.
     pub rules: Option<String>,
     /// Whether it is on trial.
@@ -98,9 +101,9 @@ impl PolicyDocument {
     pub fn emit(&self) -> Result<String, DocumentError> {
         let mut out = format!("{HEAD}{VERSION}\n");
         let made = match self.made {
-            PolicyMade::Applied => "apply".to_owned(),
-            PolicyMade::Confirmed(revision) => format!("confirm {revision}"),
-            PolicyMade::RolledBack(revision) => format!("rollback {revision}"),
+            RevisionOrigin::Applied => "apply".to_owned(),
+            RevisionOrigin::Confirmed(revision) => format!("confirm {revision}"),
+            RevisionOrigin::RolledBack(revision) => format!("rollback {revision}"),
         };
         let rules = self.rules.as_ref().map_or_else(|| "none".to_owned(), |rules| rules.len().to_string());
         let mut write = |line: std::fmt::Arguments<'_>| {
@@ -170,11 +173,11 @@ fn length(text: &str) -> Option<Option<usize>> {
     if text == "none" { Some(None) } else { number(text).map(Some) }
 }
 
-fn parse_made(line: &str) -> Option<PolicyMade> {
+fn parse_made(line: &str) -> Option<RevisionOrigin> {
     match line.strip_prefix("made ")?.split_once(' ') {
-        None => (line == "made apply").then_some(PolicyMade::Applied),
-        Some(("confirm", revision)) => number(revision).map(PolicyMade::Confirmed),
-        Some(("rollback", revision)) => number(revision).map(PolicyMade::RolledBack),
+        None => (line == "made apply").then_some(RevisionOrigin::Applied),
+        Some(("confirm", revision)) => number(revision).map(RevisionOrigin::Confirmed),
+        Some(("rollback", revision)) => number(revision).map(RevisionOrigin::RolledBack),
         Some(_) => None,
     }
 }
@@ -200,9 +203,9 @@ mod tests {
 
     fn document() -> impl Strategy<Value = PolicyDocument> {
         let made = prop_oneof![
-            Just(PolicyMade::Applied),
-            any::<u64>().prop_map(PolicyMade::Confirmed),
-            any::<u64>().prop_map(PolicyMade::RolledBack)
+            Just(RevisionOrigin::Applied),
+            any::<u64>().prop_map(RevisionOrigin::Confirmed),
+            any::<u64>().prop_map(RevisionOrigin::RolledBack)
         ];
         let previous = (any::<u64>(), ".{0,80}").prop_map(|(revision, rules)| PreviousPolicy { revision, rules });
         let trial = (0..=MAX_TRIAL_SECS, any::<u64>(), proptest::option::of(previous))
@@ -251,7 +254,7 @@ mod tests {
     #[test]
     fn longest_rules_fit_also_on_trial_and_one_byte_more_is_refused() {
         let rules = "x".repeat(512 * 1024);
-        let alone = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules.clone()), trial: None };
+        let alone = PolicyDocument { made: RevisionOrigin::Applied, rules: Some(rules.clone()), trial: None };
         assert!(alone.emit().is_ok());
         let previous = Some(PreviousPolicy { revision: 1, rules });
         let on_trial = PolicyDocument { trial: Some(PolicyTrial { seconds: 60, written: 1, previous }), ..alone };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::certificate::{Certificate, Serial};
+use super::certificate::{Certificate, SerialNumber};
 use crate::codec::{DecodeError, Reader};
 
 /// The label of a short-lived host. Its value is the seconds of silence after which the host is removed.
@@ -43,12 +43,12 @@ impl SerialRanges {
 
     /// Its highest serial of an issuer's slot.
     #[must_use]
-    pub fn last_of_slot(&self, slot: u16) -> Option<Serial> {
-        self.0.iter().rev().map(|&(_, last)| Serial(last)).find(|last| last.slot() == slot)
+    pub fn last_of_slot(&self, slot: u16) -> Option<SerialNumber> {
+        self.0.iter().rev().map(|&(_, last)| SerialNumber(last)).find(|last| last.slot() == slot)
     }
 
     /// Adds the serials from `first` to `last`, if there are any.
-    pub fn insert(&mut self, Serial(mut first): Serial, Serial(mut last): Serial) {
+    pub fn insert(&mut self, SerialNumber(mut first): SerialNumber, SerialNumber(mut last): SerialNumber) {
         if first > last {
             return;
         }
@@ -63,7 +63,7 @@ impl SerialRanges {
 
     /// Adds all serials of another set.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|&(first, last)| self.insert(Serial(first), Serial(last)));
+        other.0.iter().for_each(|&(first, last)| self.insert(SerialNumber(first), SerialNumber(last)));
     }
 
     /// Splits it into sets that fit one record each.
@@ -118,7 +118,7 @@ mod tests {
             let mut ranges = SerialRanges::default();
             let mut plain = BTreeSet::new();
             for (first, more) in inserted {
-                ranges.insert(Serial(first), Serial(first + more));
+                ranges.insert(SerialNumber(first), SerialNumber(first + more));
                 plain.extend(first..=first + more);
             }
             prop_assert!((0..310).all(|serial| ranges.has_range(serial, serial) == plain.contains(&serial)));

@@ -13,6 +13,9 @@ use crate::membership::certificate::SignedCertificate;
 use crate::policy::DefaultPolicy;
 use crate::{Encapsulation, Prefix};
 
+#[doc(hidden)]
+pub use crate::former_names::membership_join::*;
+
 /// The size of a JOIN's content, so that every JOIN is [`MAX_SENT_BYTES`] long.
 pub const JOIN_CONTENT_BYTES: usize = MAX_SENT_BYTES - JOIN_HEADER_BYTES - AEAD_TAG_BYTES;
 /// The most pool prefixes of one cluster.
@@ -191,7 +194,7 @@ pub struct ClusterSettings {
 
 /// The answer to an admitted host.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Admission {
+pub struct JoinAdmission {
     /// The authority's Ed25519 key. It is trusted only if its hash matches the one in the token.
     pub ca: [u8; 32],
     /// A second authority that is trusted during a rotation.
@@ -210,7 +213,7 @@ pub struct Admission {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum JoinAnswer {
     /// The host is a member.
-    Admitted(Box<Admission>),
+    Admitted(Box<JoinAdmission>),
     /// The host was refused.
     Refused(JoinRefusal),
 }
@@ -271,7 +274,7 @@ impl JoinAnswer {
                 for _ in 0..reader.count("issuer endpoints", MAX_ISSUER_ENDPOINTS)? {
                     endpoints.push(reader.socket_addr("issuer endpoint")?);
                 }
-                Self::Admitted(Box::new(Admission { ca, other_ca, certificate, settings, issuer, endpoints }))
+                Self::Admitted(Box::new(JoinAdmission { ca, other_ca, certificate, settings, issuer, endpoints }))
             }
             2 => {
                 let code = usize::from(reader.u8("refusal")?);

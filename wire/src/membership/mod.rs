@@ -15,10 +15,13 @@ pub mod regrant;
 pub(crate) mod tests;
 
 pub use authority::{AuthorityBody, REVOKED_PER_RECORD, authority_shard};
-pub use certificate::{CaId, Certificate, Labels, Rights, Serial, SignedCertificate};
-pub use document::{DocumentError, PolicyDocument, PolicyMade, PolicyTrial, PreviousPolicy};
+pub use certificate::{CaId, Certificate, MemberLabels, MemberRights, SerialNumber, SignedCertificate};
+pub use document::{DocumentError, PolicyDocument, PolicyTrial, PreviousPolicy, RevisionOrigin};
 pub use ephemeral::{EPHEMERAL_LABEL, SerialRanges};
 pub use issuer::IssuerBody;
-pub use join::{Admission, ClusterSettings, JoinAnswer, JoinContent, JoinRefusal, TokenId};
+pub use join::{ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, TokenId};
 pub use policy::{MAX_POLICY_BYTES, PolicyOutcome, PolicyShard, PolicyStatus};
-pub use regrant::{GrantAction, Regrant};
+pub use regrant::{GrantAction, RegrantRequest};
+
+#[doc(hidden)]
+pub use crate::former_names::membership::*;

@@ -1,8 +1,11 @@
 //! A request to grant a member a network behind it, or to end that grant.
 
 use crate::codec::{DecodeError, Reader, put_prefix};
-use crate::membership::Serial;
+use crate::membership::SerialNumber;
 use crate::{HostId, Prefix};
+
+#[doc(hidden)]
+pub use crate::former_names::membership_regrant::*;
 
 /// The change to a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,19 +18,19 @@ pub enum GrantAction {
 
 /// One change to the grants in a member's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Regrant {
+pub struct RegrantRequest {
     /// The member.
     pub member: HostId,
     /// The serial of the certificate that the requester saw, so that a late copy of the request cannot undo a newer
     /// change.
-    pub serial: Serial,
+    pub serial: SerialNumber,
     /// The network.
     pub prefix: Prefix,
     /// Whether the grant begins or ends.
     pub action: GrantAction,
 }
 
-impl Regrant {
+impl RegrantRequest {
     /// Appends the request.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.member.0);
@@ -46,7 +49,7 @@ impl Regrant {
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             member: reader.host_id("member")?,
-            serial: Serial(reader.u64("serial")?),
+            serial: SerialNumber(reader.u64("serial")?),
             prefix: reader.prefix("granted prefix")?,
             action: match reader.u8("grant action")? {
                 1 => GrantAction::Give,

@@ -8,7 +8,7 @@ use super::policy::POLICY_CHUNK_BYTES;
 use super::*;
 use crate::gossip::body::BodyError;
 use crate::gossip::envelope::{AEAD_TAG_BYTES, MAX_SENT_BYTES, join_ack_header};
-use crate::gossip::{Grant, Message};
+use crate::gossip::{GossipMessage, Grant};
 use crate::policy::DefaultPolicy;
 use crate::{Encapsulation, HostId, Prefix};
 
@@ -44,12 +44,12 @@ pub(crate) fn certificate() -> impl Strategy<Value = SignedCertificate> {
             ca: CaId(ca),
             identity,
             name,
-            serial: Serial(serial),
-            admitted: Serial(admitted),
+            serial: SerialNumber(serial),
+            admitted: SerialNumber(admitted),
             grants: grants.into_iter().collect(),
             max_prefixes: max,
             labels,
-            rights: Rights(rights),
+            rights: MemberRights(rights),
             not_before: time.0,
             not_after: time.0 + time.1,
         };
@@ -68,12 +68,12 @@ fn widest(name: usize) -> SignedCertificate {
         ca: CaId([1; 16]),
         identity: [2; 32],
         name: "n".repeat(name),
-        serial: Serial(1),
-        admitted: Serial(1),
+        serial: SerialNumber(1),
+        admitted: SerialNumber(1),
         grants: grants.collect(),
         max_prefixes: 64,
-        labels: Labels::from([("kk".to_owned(), "v".repeat(31))]),
-        rights: Rights::ISSUER | Rights::POLICY,
+        labels: MemberLabels::from([("kk".to_owned(), "v".repeat(31))]),
+        rights: MemberRights::ISSUER | MemberRights::POLICY,
         not_before: 1,
         not_after: 2,
     };
@@ -86,10 +86,10 @@ proptest! {
         prop_assert_eq!(SignedCertificate::decode(&signed.to_bytes()), Ok(signed.clone()));
         prop_assert_eq!(signed.certificate.check(), Ok(()));
         prop_assert_eq!(decode_certificate_body(&certificate_body(&signed)), Ok(signed.clone()));
-        let message = Message::Certificate { nonce: 4, certificate: Box::new(signed) };
+        let message = GossipMessage::Certificate { nonce: 4, certificate: Box::new(signed) };
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        prop_assert_eq!(Message::decode(&bytes), Ok(message));
+        prop_assert_eq!(GossipMessage::decode(&bytes), Ok(message));
     }
 
     #[test]
@@ -154,7 +154,7 @@ fn odd_certificates_are_refused() {
     let good = widest(3).certificate;
     assert_eq!(good.check(), Ok(()));
     let label = |key: &str, value: &str| Certificate {
-        labels: Labels::from([(key.to_owned(), value.to_owned())]),
+        labels: MemberLabels::from([(key.to_owned(), value.to_owned())]),
         grants: Vec::new(),
         ..good.clone()
     };
@@ -186,7 +186,7 @@ fn largest_admission_fits_one_datagram_and_a_join_fills_one() {
     assert!(JoinContent::decode(&padded).is_err());
     let largest = (1..=63).rev().map(widest).find(|signed| signed.certificate.check().is_ok()).expect("some fit");
     let v6 = |n: u8| Prefix::truncating([0xfd, n, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0].into(), 48).expect("fits");
-    let answer = JoinAnswer::Admitted(Box::new(Admission {
+    let answer = JoinAnswer::Admitted(Box::new(JoinAdmission {
         ca: [1; 32],
         other_ca: Some([2; 32]),
         certificate: largest.clone(),
@@ -246,18 +246,21 @@ fn certificate_is_new_in_the_first_third_of_its_time() {
 
 #[test]
 fn serial_keeps_slot_and_counter_apart() {
-    let serial = Serial::new(3, 7).expect("in range");
+    let serial = SerialNumber::new(3, 7).expect("in range");
     assert_eq!((serial.slot(), serial.counter(), serial.to_string().as_str()), (3, 7, "3.7"));
-    assert!(Serial::new(3, Serial::MAX_COUNTER).expect("in range") < Serial::new(4, 0).expect("in range"));
-    assert_eq!(Serial::new(0, Serial::MAX_COUNTER + 1), None);
+    assert!(
+        SerialNumber::new(3, SerialNumber::MAX_COUNTER).expect("in range") < SerialNumber::new(4, 0).expect("in range")
+    );
+    assert_eq!(SerialNumber::new(0, SerialNumber::MAX_COUNTER + 1), None);
 }
 
 #[test]
 fn ninth_label_and_label_of_32_bytes_are_refused() {
-    let fits = |labels: Labels| Certificate { labels, grants: Vec::new(), ..widest(3).certificate }.check().is_ok();
+    let fits =
+        |labels: MemberLabels| Certificate { labels, grants: Vec::new(), ..widest(3).certificate }.check().is_ok();
     let many = |count: u8| (0..count).map(|n| (format!("k{n}"), "v".to_owned())).collect();
     assert_eq!([8, 9].map(|count| fits(many(count))), [true, false]);
-    let long = |(key, value): (usize, usize)| Labels::from([("k".repeat(key), "v".repeat(value))]);
+    let long = |(key, value): (usize, usize)| MemberLabels::from([("k".repeat(key), "v".repeat(value))]);
     assert_eq!([(31, 31), (32, 31), (31, 32)].map(|lengths| fits(long(lengths))), [true, false, false]);
 }
 

@@ -10,7 +10,10 @@
 
 use super::{GsoKind, VnetHeader};
 use crate::checksum;
-use crate::packet::{Headers, Tcp, TcpFlags, Transport, protocol};
+use crate::packet::{Headers, TcpFlags, TcpHeader, Transport, protocol};
+
+#[doc(hidden)]
+pub use crate::former_names::offload_coalesce::*;
 
 /// Open entries looked at for one packet. Beyond this many interleaved flows in one batch, flows stop coalescing.
 const OPEN_FLOWS: usize = 16;
@@ -21,7 +24,7 @@ const ENDS_RUN: u8 = TcpFlags::FIN | TcpFlags::PSH;
 
 /// Which packets may be joined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Joining {
+pub enum CoalesceMode {
     /// None: the device takes no super-packets.
     Off,
     /// TCP segments.
@@ -32,7 +35,7 @@ pub enum Joining {
 
 /// Whether checksums must be verified before joining, which writes new ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trust {
+pub enum ChecksumTrust {
     /// The encapsulation authenticated the packet, and the sender drops packets for which [`is_damaged`] is true.
     Authenticated,
     /// The bytes may be corrupt: verify checksums first, and do not join packets that fail.
@@ -41,7 +44,7 @@ pub enum Trust {
 
 /// One packet or super-packet of a batch.
 #[derive(Debug, Clone)]
-pub struct Entry {
+pub struct CoalescedPacket {
     /// The headers of the whole super-packet, as a parser would read them after [`Self::finish`]: its length, and the FIN
     /// and PSH of its last segment.
     pub headers: Headers,
@@ -57,7 +60,7 @@ pub struct Entry {
     open: bool,
 }
 
-impl Entry {
+impl CoalescedPacket {
     /// Where the first packet lies in the arena, headers included.
     #[must_use]
     pub fn first(&self) -> std::ops::Range<usize> {
@@ -113,7 +116,7 @@ impl Entry {
 /// The packets of one batch, in order, joined where possible. Reused from batch to batch without allocating.
 #[derive(Debug, Default)]
 pub struct Coalescer {
-    entries: Vec<Entry>,
+    entries: Vec<CoalescedPacket>,
     used: usize,
 }
 
@@ -131,18 +134,26 @@ impl Coalescer {
 
     /// The batch so far, in order.
     #[must_use]
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[CoalescedPacket] {
         &self.entries[..self.used]
     }
 
     /// Adds the packet that lies at `start` in `arena` and whose headers were parsed there.
     #[inline]
-    pub fn push(&mut self, arena: &[u8], start: usize, headers: &Headers, tag: u32, joining: Joining, trust: Trust) {
+    pub fn push(
+        &mut self,
+        arena: &[u8],
+        start: usize,
+        headers: &Headers,
+        tag: u32,
+        joining: CoalesceMode,
+        trust: ChecksumTrust,
+    ) {
         let candidate = can_coalesce(headers, joining);
         if candidate {
             if let Some(at) = self.find(headers, tag) {
                 let fits = fits(&self.entries[at], arena, start, headers)
-                    && (trust == Trust::Authenticated
+                    && (trust == ChecksumTrust::Authenticated
                         || checksum::verify_transport(&arena[start..start + usize::from(headers.total_len)], headers));
                 if fits {
                     append(&mut self.entries[at], start, headers);
@@ -155,7 +166,7 @@ impl Coalescer {
         }
         let open = candidate
             && !ends_run(headers)
-            && (trust == Trust::Authenticated
+            && (trust == ChecksumTrust::Authenticated
                 || checksum::verify_transport(&arena[start..start + usize::from(headers.total_len)], headers));
         self.start_entry(start, headers, tag, open);
     }
@@ -185,7 +196,7 @@ impl Coalescer {
 
     fn start_entry(&mut self, start: usize, headers: &Headers, tag: u32, open: bool) {
         if self.used == self.entries.len() {
-            self.entries.push(Entry {
+            self.entries.push(CoalescedPacket {
                 headers: *headers,
                 tag,
                 segments: 0,
@@ -239,18 +250,18 @@ pub fn is_damaged(packet: &[u8], headers: &Headers) -> bool {
         let field = checksum::transport_field(headers).and_then(|at| checksum::read_word(packet, at));
         headers.tcp().is_none() && field == Some(0)
     };
-    can_coalesce(headers, Joining::TcpAndUdp) && !checksum::verify_transport(packet, headers) && !has_none()
+    can_coalesce(headers, CoalesceMode::TcpAndUdp) && !checksum::verify_transport(packet, headers) && !has_none()
 }
 
-fn can_coalesce(headers: &Headers, joining: Joining) -> bool {
+fn can_coalesce(headers: &Headers, joining: CoalesceMode) -> bool {
     if headers.fragment.is_some() || headers.has_options || headers.payload_len() == 0 {
         return false;
     }
     match headers.transport {
-        Transport::Tcp(tcp) => joining != Joining::Off && tcp.flags.0 & !ENDS_RUN == TcpFlags::ACK,
+        Transport::Tcp(tcp) => joining != CoalesceMode::Off && tcp.flags.0 & !ENDS_RUN == TcpFlags::ACK,
         // Bytes after the datagram (RFC 9868) would become payload.
         Transport::Udp(udp) => {
-            joining == Joining::TcpAndUdp
+            joining == CoalesceMode::TcpAndUdp
                 && headers.protocol == protocol::UDP
                 && udp.length == headers.total_len - headers.l4_offset
         }
@@ -266,7 +277,7 @@ fn same_flow(a: &Headers, b: &Headers) -> bool {
     a.protocol == b.protocol && a.ports() == b.ports() && a.src == b.src && a.dst == b.dst
 }
 
-fn fits(entry: &Entry, arena: &[u8], start: usize, headers: &Headers) -> bool {
+fn fits(entry: &CoalescedPacket, arena: &[u8], start: usize, headers: &Headers) -> bool {
     let first = &entry.headers;
     let payload = headers.payload_len();
     if payload > entry.gso_size
@@ -288,7 +299,7 @@ fn fits(entry: &Entry, arena: &[u8], start: usize, headers: &Headers) -> bool {
     }
     match (first.transport, headers.transport) {
         (Transport::Tcp(a), Transport::Tcp(b)) => {
-            let options = |at: usize, tcp: &Tcp| {
+            let options = |at: usize, tcp: &TcpHeader| {
                 let l4 = at + usize::from(headers.l4_offset);
                 l4 + 20..l4 + usize::from(tcp.header_len)
             };
@@ -310,7 +321,7 @@ fn fits(entry: &Entry, arena: &[u8], start: usize, headers: &Headers) -> bool {
     }
 }
 
-fn append(entry: &mut Entry, start: usize, headers: &Headers) {
+fn append(entry: &mut CoalescedPacket, start: usize, headers: &Headers) {
     let payload = headers.payload_len();
     entry.payloads.push((start + headers.payload_offset(), payload));
     entry.segments += 1;

@@ -21,11 +21,11 @@ const TCP_CWR: u8 = 0x80;
 #[derive(Debug, Clone, Copy)]
 pub struct Segments<Bytes> {
     packet: Bytes,
-    layout: Layout,
+    layout: SegmentLayout,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Layout {
+struct SegmentLayout {
     headers: Headers,
     header_len: usize,
     gso_size: usize,
@@ -86,7 +86,7 @@ impl<Bytes: AsRef<[u8]>> Segments<Bytes> {
         };
         Ok(Self {
             packet: bytes,
-            layout: Layout { headers: *headers, header_len, gso_size, count, ip_sum, transport_sum },
+            layout: SegmentLayout { headers: *headers, header_len, gso_size, count, ip_sum, transport_sum },
         })
     }
 
@@ -133,7 +133,7 @@ impl<Bytes: AsRef<[u8]>> Segments<Bytes> {
     /// When `index` is not below [`Self::count`] or `out` is shorter than [`Self::segment_len`].
     #[inline]
     pub fn emit(&self, index: usize, out: &mut [u8]) -> usize {
-        let Layout { header_len, count, .. } = self.layout;
+        let SegmentLayout { header_len, count, .. } = self.layout;
         assert!(index < count, "segment {index} of {count}");
         let place = self.layout.place(index);
         let (packet, out) = (self.packet.as_ref(), &mut out[..place.len()]);
@@ -164,7 +164,7 @@ impl Segments<&mut [u8]> {
     }
 }
 
-impl Layout {
+impl SegmentLayout {
     /// The place of a segment's payload in the super-packet, with room for the headers in front.
     #[inline]
     fn place(&self, index: usize) -> Range<usize> {

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::super::segment::{Segments, complete_checksum};
 use super::super::{GsoKind, OffloadError, VnetHeader};
-use super::{Coalescer, Joining, Trust, is_damaged};
+use super::{ChecksumTrust, CoalesceMode, Coalescer, is_damaged};
 use crate::checksum;
 use crate::packet::Headers;
 
@@ -58,7 +58,7 @@ fn cut(packet: &[u8], gso: GsoKind, size: u16) -> Vec<Vec<u8>> {
     copied
 }
 
-fn join(packets: &[Vec<u8>], joining: Joining, trust: Trust) -> (Vec<u8>, Coalescer) {
+fn join(packets: &[Vec<u8>], joining: CoalesceMode, trust: ChecksumTrust) -> (Vec<u8>, Coalescer) {
     let mut arena = Vec::new();
     let mut places = Vec::new();
     for packet in packets {
@@ -188,26 +188,32 @@ fn partial_checksum_is_completed() {
 fn gap_other_ack_or_larger_segment_start_a_new_entry() {
     let a = tcp(true, 1000, &payload(100), false);
     let gap = tcp(true, 1101, &payload(100), false);
-    assert_eq!(join(&[a.clone(), gap], Joining::Tcp, Trust::Authenticated).1.entries().len(), 2);
+    assert_eq!(join(&[a.clone(), gap], CoalesceMode::Tcp, ChecksumTrust::Authenticated).1.entries().len(), 2);
     let larger = tcp(true, 1100, &payload(101), false);
-    assert_eq!(join(&[a.clone(), larger], Joining::Tcp, Trust::Authenticated).1.entries().len(), 2);
+    assert_eq!(join(&[a.clone(), larger], CoalesceMode::Tcp, ChecksumTrust::Authenticated).1.entries().len(), 2);
     let mut other_ack = tcp(true, 1100, &payload(100), false);
     other_ack[31] ^= 1;
-    assert_eq!(join(&[a.clone(), other_ack], Joining::Tcp, Trust::Authenticated).1.entries().len(), 2);
+    assert_eq!(join(&[a.clone(), other_ack], CoalesceMode::Tcp, ChecksumTrust::Authenticated).1.entries().len(), 2);
     let next = tcp(true, 1100, &payload(100), false);
-    assert_eq!(join(&[a.clone(), next.clone()], Joining::Tcp, Trust::Authenticated).1.entries().len(), 1);
-    assert_eq!(join(&[a, next], Joining::Off, Trust::Authenticated).1.entries().len(), 2);
+    assert_eq!(join(&[a.clone(), next.clone()], CoalesceMode::Tcp, ChecksumTrust::Authenticated).1.entries().len(), 1);
+    assert_eq!(join(&[a, next], CoalesceMode::Off, ChecksumTrust::Authenticated).1.entries().len(), 2);
 }
 
 #[test]
 fn bytes_behind_a_datagram_do_not_become_payload() {
     let plain = udp(true, &payload(100));
-    assert_eq!(join(&[plain.clone(), plain.clone()], Joining::TcpAndUdp, Trust::Authenticated).1.entries().len(), 1);
+    assert_eq!(
+        join(&[plain.clone(), plain.clone()], CoalesceMode::TcpAndUdp, ChecksumTrust::Authenticated).1.entries().len(),
+        1
+    );
     let mut options = plain;
     options.extend([0; 4]);
     let len = options.len() as u16;
     options[2..4].copy_from_slice(&len.to_be_bytes());
-    assert_eq!(join(&[options.clone(), options], Joining::TcpAndUdp, Trust::Authenticated).1.entries().len(), 2);
+    assert_eq!(
+        join(&[options.clone(), options], CoalesceMode::TcpAndUdp, ChecksumTrust::Authenticated).1.entries().len(),
+        2
+    );
 }
 
 #[test]
@@ -216,9 +222,9 @@ fn wrong_checksum_is_left_alone_when_unverified() {
     let mut b = tcp(true, 1100, &payload(100), false);
     let last = b.len() - 1;
     b[last] ^= 0xff;
-    let (_, batch) = join(&[a.clone(), b.clone()], Joining::Tcp, Trust::Unverified);
+    let (_, batch) = join(&[a.clone(), b.clone()], CoalesceMode::Tcp, ChecksumTrust::Unverified);
     assert_eq!(batch.entries().len(), 2);
-    let (_, batch) = join(&[a, b], Joining::Tcp, Trust::Authenticated);
+    let (_, batch) = join(&[a, b], CoalesceMode::Tcp, ChecksumTrust::Authenticated);
     assert_eq!(batch.entries().len(), 1);
 }
 
@@ -242,7 +248,7 @@ fn damage_that_joining_would_hide_is_seen_before() {
 fn bare_acknowledgement_keeps_its_place_between_segments() {
     let packets =
         [tcp(true, 1000, &payload(100), false), tcp(true, 1100, &[], false), tcp(true, 1100, &payload(100), false)];
-    let (_, batch) = join(&packets, Joining::Tcp, Trust::Authenticated);
+    let (_, batch) = join(&packets, CoalesceMode::Tcp, ChecksumTrust::Authenticated);
     assert_eq!(batch.entries().len(), 3);
 }
 
@@ -251,7 +257,8 @@ fn headers_of_a_super_packet_show_the_end_of_the_stream() {
     let mut last = tcp(true, 1100, &payload(40), true);
     last[33] |= 1;
     checksum::fill_transport(&mut last, &Headers::parse(&tcp(true, 1100, &payload(40), true)).expect("a valid packet"));
-    let (mut arena, batch) = join(&[tcp(true, 1000, &payload(100), false), last], Joining::Tcp, Trust::Unverified);
+    let (mut arena, batch) =
+        join(&[tcp(true, 1000, &payload(100), false), last], CoalesceMode::Tcp, ChecksumTrust::Unverified);
     assert_eq!(batch.entries().len(), 1);
     let headers = batch.entries()[0].headers;
     assert!(headers.tcp().is_some_and(|tcp| tcp.flags.fin()), "{headers:?}");
@@ -269,14 +276,14 @@ fn interleaved_flows_are_joined_each() {
             packets.push(packet);
         }
     }
-    let (_, batch) = join(&packets, Joining::Tcp, Trust::Authenticated);
+    let (_, batch) = join(&packets, CoalesceMode::Tcp, ChecksumTrust::Authenticated);
     assert_eq!(batch.entries().len(), 4);
     assert!(batch.entries().iter().all(|entry| entry.segments == 8));
 }
 
 #[test]
 fn batch_is_reused_without_old_entries() {
-    let (_, mut batch) = join(&[udp(true, b"x")], Joining::Tcp, Trust::Authenticated);
+    let (_, mut batch) = join(&[udp(true, b"x")], CoalesceMode::Tcp, ChecksumTrust::Authenticated);
     batch.clear();
     assert!(batch.entries().is_empty());
 }
@@ -312,7 +319,7 @@ proptest! {
             let headers = Headers::parse(part).expect("a valid segment");
             prop_assert!(checksum::verify_transport(part, &headers));
         }
-        let (mut arena, batch) = join(&parts, Joining::TcpAndUdp, Trust::Unverified);
+        let (mut arena, batch) = join(&parts, CoalesceMode::TcpAndUdp, ChecksumTrust::Unverified);
         prop_assert_eq!(batch.entries().len(), 1);
         let (mut whole, vnet) = super_packet(&mut arena, &batch, 0);
         // Later stages see the super-packet only through these headers.

@@ -3,18 +3,18 @@
 //! The walk is bounded in headers and bytes, so that its cost does not depend on the sender. It ends at the upper
 //! layer, at a fragment other than the first, or at a header that hides what follows (ESP).
 
-use super::{Fragment, IPV6_HEADER_LEN, MAX_EXTENSION_BYTES, MAX_EXTENSION_HEADERS, ParseError, protocol};
+use super::{FragmentInfo, IPV6_HEADER_LEN, MAX_EXTENSION_BYTES, MAX_EXTENSION_HEADERS, ParseError, protocol};
 
 /// A summary of the extension headers before the upper layer.
-pub(crate) struct Chain {
+pub(crate) struct ExtensionChain {
     pub(crate) protocol: u8,
     pub(crate) l4_offset: u16,
-    pub(crate) fragment: Option<Fragment>,
+    pub(crate) fragment: Option<FragmentInfo>,
     pub(crate) has_source_route: bool,
     pub(crate) has_options: bool,
 }
 
-impl Chain {
+impl ExtensionChain {
     /// Walks from the fixed header's next-header value.
     ///
     /// `total_len` is what the packet claims; `packet` may end before it only when it is a quote inside an error
@@ -74,7 +74,7 @@ impl Chain {
                     let id = u32::from_be_bytes([start[4], start[5], start[6], start[7]]);
                     // `end` is at most 40 + 256.
                     let payload_len = total_len.saturating_sub(end as u16);
-                    self.fragment = Some(Fragment::checked(id, word & 0xfff8, word & 1 != 0, payload_len)?);
+                    self.fragment = Some(FragmentInfo::checked(id, word & 0xfff8, word & 1 != 0, payload_len)?);
                 }
                 _ => self.has_options = true,
             }

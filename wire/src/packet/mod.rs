@@ -19,9 +19,12 @@ mod tests;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use sctp::Sctp;
+pub use sctp::SctpHeader;
 pub use tcp_options::{TcpOption, TcpOptions};
-pub use transport::{Icmp, Tcp, TcpFlags, Transport, Udp};
+pub use transport::{IcmpHeader, TcpFlags, TcpHeader, Transport, UdpHeader};
+
+#[doc(hidden)]
+pub use crate::former_names::packet::*;
 
 /// IP protocol numbers used by the overlay (IANA registry "Protocol Numbers").
 pub mod protocol {
@@ -85,7 +88,7 @@ pub const MAX_EXTENSION_BYTES: usize = 256;
 
 /// Where a fragment lies in its datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Fragment {
+pub struct FragmentInfo {
     /// Identification: 16 bits in IPv4, 32 in IPv6.
     pub id: u32,
     /// Offset of the payload in the datagram, in bytes; a multiple of eight.
@@ -114,7 +117,7 @@ pub struct Headers {
     /// Whether routers must not fragment; always true in IPv6.
     pub dont_fragment: bool,
     /// Set when the packet is a fragment, including an IPv6 atomic fragment.
-    pub fragment: Option<Fragment>,
+    pub fragment: Option<FragmentInfo>,
     /// IPv4 loose or strict source route, IPv6 routing header type 0 or any with segments left.
     pub has_source_route: bool,
     /// IPv4 options, or IPv6 extension headers other than the fragment header.
@@ -256,11 +259,11 @@ impl Headers {
             None
         } else {
             let id = u16::from_be_bytes([fixed[4], fixed[5]]);
-            Some(Fragment::checked(id.into(), (word & 0x1fff) * 8, word & 0x2000 != 0, payload_len)?)
+            Some(FragmentInfo::checked(id.into(), (word & 0x1fff) * 8, word & 0x2000 != 0, payload_len)?)
         };
         let protocol = fixed[9];
         let l4_offset = u16::from(header_len);
-        let transport = Transport::parse(packet, protocol, l4_offset, total_len, fragment, Family::V4)?;
+        let transport = Transport::parse(packet, protocol, l4_offset, total_len, fragment, IpVersion::V4)?;
         Ok(Self {
             src: IpAddr::V4(Ipv4Addr::new(fixed[12], fixed[13], fixed[14], fixed[15])),
             dst: IpAddr::V4(Ipv4Addr::new(fixed[16], fixed[17], fixed[18], fixed[19])),
@@ -287,9 +290,9 @@ impl Headers {
             Ok(len) if usize::from(len) <= packet.len() => len,
             _ => return Err(ParseError::TotalLength { claimed, available: clip32(packet.len()) }),
         };
-        let chain = extension::Chain::walk(packet, fixed[6], total_len)?;
+        let chain = extension::ExtensionChain::walk(packet, fixed[6], total_len)?;
         let transport =
-            Transport::parse(packet, chain.protocol, chain.l4_offset, total_len, chain.fragment, Family::V6)?;
+            Transport::parse(packet, chain.protocol, chain.l4_offset, total_len, chain.fragment, IpVersion::V6)?;
         Ok(Self {
             src: ipv6_at::<8>(fixed),
             dst: ipv6_at::<24>(fixed),
@@ -320,7 +323,7 @@ impl Headers {
         match self.transport {
             Transport::Tcp(tcp) => tcp.header_len.into(),
             Transport::Udp(_) | Transport::Icmp(_) => 8,
-            Transport::Sctp(_) => Sctp::HEADER_LEN,
+            Transport::Sctp(_) => SctpHeader::HEADER_LEN,
             Transport::Other | Transport::None => 0,
         }
     }
@@ -354,7 +357,7 @@ impl Headers {
     /// The TCP header, if there is one.
     #[inline]
     #[must_use]
-    pub fn tcp(&self) -> Option<&Tcp> {
+    pub fn tcp(&self) -> Option<&TcpHeader> {
         match &self.transport {
             Transport::Tcp(tcp) => Some(tcp),
             _ => None,
@@ -364,7 +367,7 @@ impl Headers {
     /// The start of an SCTP packet, if there is one.
     #[inline]
     #[must_use]
-    pub fn sctp(&self) -> Option<&Sctp> {
+    pub fn sctp(&self) -> Option<&SctpHeader> {
         match &self.transport {
             Transport::Sctp(sctp) => Some(sctp),
             _ => None,
@@ -393,7 +396,7 @@ impl Headers {
     }
 }
 
-impl Fragment {
+impl FragmentInfo {
     #[inline]
     fn checked(id: u32, offset_bytes: u16, more: bool, len: u16) -> Result<Self, ParseError> {
         let beyond = u32::from(offset_bytes) + u32::from(len) > 65_535;
@@ -406,7 +409,7 @@ impl Fragment {
 
 /// The family the upper layer rides on; it decides which ICMP is meant.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
+enum IpVersion {
     V4,
     V6,
 }

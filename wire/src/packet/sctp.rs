@@ -6,7 +6,7 @@ use super::{ParseError, protocol};
 
 /// The start of an SCTP packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sctp {
+pub struct SctpHeader {
     /// Source port.
     pub src_port: u16,
     /// Destination port.
@@ -19,7 +19,7 @@ pub struct Sctp {
     pub chunk_flags: u8,
 }
 
-impl Sctp {
+impl SctpHeader {
     /// Bytes of the common header.
     pub const HEADER_LEN: usize = 12;
     /// Bytes of the shortest packet: the common header and an empty chunk.

@@ -105,7 +105,7 @@ fn ipv6_chain_reaches_the_upper_layer() {
     let headers = Headers::parse(&ipv6(0, &rest)).unwrap();
     assert_eq!(headers.protocol, protocol::UDP);
     assert_eq!(headers.l4_offset, 80);
-    assert_eq!(headers.fragment, Some(Fragment { id: 7, offset_bytes: 0, more: false }));
+    assert_eq!(headers.fragment, Some(FragmentInfo { id: 7, offset_bytes: 0, more: false }));
     assert!(headers.has_options && !headers.has_source_route && !headers.is_partial());
     assert_eq!(headers.ports(), Some((53, 54)));
 }
@@ -165,7 +165,7 @@ fn later_fragment_has_no_transport() {
     bytes.extend([0xff; 8]);
     let headers = Headers::parse(&bytes).unwrap();
     assert_eq!(headers.transport, Transport::None);
-    assert_eq!(headers.fragment, Some(Fragment { id: 0xabcd, offset_bytes: 16, more: true }));
+    assert_eq!(headers.fragment, Some(FragmentInfo { id: 0xabcd, offset_bytes: 16, more: true }));
     assert_eq!((headers.protocol, headers.payload_len()), (6, 8));
     assert!(headers.is_later_fragment());
 }
@@ -199,9 +199,12 @@ fn icmp_of_the_other_family_is_not_icmp() {
 #[test]
 fn echo_has_an_identifier_and_errors_have_none() {
     let headers = Headers::parse(&ipv6(58, &[128, 0, 0, 0, 0x12, 0x34, 0, 1])).unwrap();
-    assert_eq!(headers.transport, Transport::Icmp(Icmp { kind: 128, code: 0, id: Some(0x1234), is_error: false }));
+    assert_eq!(
+        headers.transport,
+        Transport::Icmp(IcmpHeader { kind: 128, code: 0, id: Some(0x1234), is_error: false })
+    );
     let headers = Headers::parse(&ipv6(58, &[2, 0, 0, 0, 0x12, 0x34, 0, 1])).unwrap();
-    assert_eq!(headers.transport, Transport::Icmp(Icmp { kind: 2, code: 0, id: None, is_error: true }));
+    assert_eq!(headers.transport, Transport::Icmp(IcmpHeader { kind: 2, code: 0, id: None, is_error: true }));
 }
 
 #[test]
@@ -323,7 +326,7 @@ proptest! {
         bytes.resize(84, 0);
         bytes[24..26].copy_from_slice(&64u16.to_be_bytes());
         let headers = Headers::parse(&bytes).unwrap();
-        let expected = Fragment { id: id.into(), offset_bytes: units * 8, more };
+        let expected = FragmentInfo { id: id.into(), offset_bytes: units * 8, more };
         prop_assert_eq!(headers.fragment, (units != 0 || more).then_some(expected));
         prop_assert_eq!(headers.ports().is_some(), units == 0);
     }

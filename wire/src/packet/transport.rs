@@ -1,18 +1,18 @@
 //! The upper-layer headers the overlay understands: TCP, UDP, SCTP, ICMP and ICMPv6.
 
-use super::{Family, Fragment, ParseError, Sctp, TcpOption, TcpOptions, protocol};
+use super::{FragmentInfo, IpVersion, ParseError, SctpHeader, TcpOption, TcpOptions, protocol};
 
 /// The upper-layer header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Transport {
     /// TCP.
-    Tcp(Tcp),
+    Tcp(TcpHeader),
     /// UDP.
-    Udp(Udp),
+    Udp(UdpHeader),
     /// ICMP or ICMPv6, by the packet's family.
-    Icmp(Icmp),
+    Icmp(IcmpHeader),
     /// SCTP.
-    Sctp(Sctp),
+    Sctp(SctpHeader),
     /// Another protocol, not looked into.
     Other,
     /// None: a fragment other than the first, or no next header.
@@ -25,7 +25,7 @@ pub struct TcpFlags(pub u8);
 
 /// The fixed part of a TCP header, and the window scale of a SYN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Tcp {
+pub struct TcpHeader {
     /// Source port.
     pub src_port: u16,
     /// Destination port.
@@ -46,7 +46,7 @@ pub struct Tcp {
 
 /// A UDP header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Udp {
+pub struct UdpHeader {
     /// Source port.
     pub src_port: u16,
     /// Destination port.
@@ -57,7 +57,7 @@ pub struct Udp {
 
 /// The first eight bytes of an ICMP or ICMPv6 message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Icmp {
+pub struct IcmpHeader {
     /// Type.
     pub kind: u8,
     /// Code.
@@ -130,8 +130,8 @@ impl Transport {
         kind: u8,
         l4_offset: u16,
         total_len: u16,
-        fragment: Option<Fragment>,
-        family: Family,
+        fragment: Option<FragmentInfo>,
+        family: IpVersion,
     ) -> Result<Self, ParseError> {
         if fragment.is_some_and(|fragment| fragment.offset_bytes != 0) {
             return Ok(Self::None);
@@ -140,19 +140,19 @@ impl Transport {
             return Ok(Self::None);
         };
         match (kind, family) {
-            (protocol::TCP, _) => Tcp::parse(segment).map(Self::Tcp),
-            (protocol::UDP, _) => Udp::parse(segment, fragment.is_some_and(|f| f.more)).map(Self::Udp),
-            (protocol::ICMP, Family::V4) | (protocol::ICMPV6, Family::V6) => {
-                Icmp::parse(segment, kind, family).map(Self::Icmp)
+            (protocol::TCP, _) => TcpHeader::parse(segment).map(Self::Tcp),
+            (protocol::UDP, _) => UdpHeader::parse(segment, fragment.is_some_and(|f| f.more)).map(Self::Udp),
+            (protocol::ICMP, IpVersion::V4) | (protocol::ICMPV6, IpVersion::V6) => {
+                IcmpHeader::parse(segment, kind, family).map(Self::Icmp)
             }
-            (protocol::SCTP, _) => Sctp::parse(segment).map(Self::Sctp),
-            (protocol::NO_NEXT_HEADER, Family::V6) => Ok(Self::None),
+            (protocol::SCTP, _) => SctpHeader::parse(segment).map(Self::Sctp),
+            (protocol::NO_NEXT_HEADER, IpVersion::V6) => Ok(Self::None),
             _ => Ok(Self::Other),
         }
     }
 }
 
-impl Tcp {
+impl TcpHeader {
     #[inline(always)]
     fn parse(segment: &[u8]) -> Result<Self, ParseError> {
         let Some(fixed) = segment.first_chunk::<20>() else {
@@ -191,7 +191,7 @@ fn window_scale(header: &[u8]) -> Option<u8> {
     })
 }
 
-impl Udp {
+impl UdpHeader {
     #[inline(always)]
     fn parse(segment: &[u8], more_fragments: bool) -> Result<Self, ParseError> {
         let Some(fixed) = segment.first_chunk::<8>() else {
@@ -213,20 +213,20 @@ impl Udp {
     }
 }
 
-impl Icmp {
+impl IcmpHeader {
     #[inline(always)]
-    fn parse(segment: &[u8], protocol: u8, family: Family) -> Result<Self, ParseError> {
+    fn parse(segment: &[u8], protocol: u8, family: IpVersion) -> Result<Self, ParseError> {
         let Some(fixed) = segment.first_chunk::<8>() else {
             return Err(cut(protocol, 8, segment));
         };
         let kind = fixed[0];
         let has_id = match family {
-            Family::V4 => matches!(kind, 0 | 8 | 13..=18),
-            Family::V6 => matches!(kind, 128 | 129),
+            IpVersion::V4 => matches!(kind, 0 | 8 | 13..=18),
+            IpVersion::V6 => matches!(kind, 128 | 129),
         };
         let is_error = match family {
-            Family::V4 => matches!(kind, 3 | 4 | 5 | 11 | 12),
-            Family::V6 => kind < 128,
+            IpVersion::V4 => matches!(kind, 3 | 4 | 5 | 11 | 12),
+            IpVersion::V6 => kind < 128,
         };
         let id = if has_id { Some(u16::from_be_bytes([fixed[4], fixed[5]])) } else { None };
         Ok(Self { kind, code: fixed[1], id, is_error })

@@ -27,7 +27,7 @@ pub fn covers(pattern: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Rule;
+    use super::super::FilterRule;
     use super::*;
 
     #[test]
@@ -41,14 +41,14 @@ mod tests {
 
     #[test]
     fn domain_is_read_in_any_case_and_only_where_it_can_work() {
-        let rule: Rule = "allow tcp/443 from a=b to domain:*.GitHub.com.".parse().unwrap();
+        let rule: FilterRule = "allow tcp/443 from a=b to domain:*.GitHub.com.".parse().unwrap();
         assert_eq!(rule.to_string(), "allow tcp/443 from a=b to domain:*.github.com");
 
         for end in
             ["", "a..b", "*a.b", "a.*.b", "192.0.2.1", "https://a.b", "a.b:443", "b\u{fc}cher.de", "a.b http GET"]
         {
-            assert!(format!("allow tcp/80 from any to domain:{end}").parse::<Rule>().is_err(), "{end}");
+            assert!(format!("allow tcp/80 from any to domain:{end}").parse::<FilterRule>().is_err(), "{end}");
         }
-        assert!("allow tcp/80 from domain:a.b to any".parse::<Rule>().is_err());
+        assert!("allow tcp/80 from domain:a.b to any".parse::<FilterRule>().is_err());
     }
 }

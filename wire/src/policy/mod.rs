@@ -24,11 +24,14 @@ mod warning;
 
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
-pub use requests::{RequestCheck, Requests, RequestsError, published_text, written_text};
+pub use requests::{RequestCheck, RequestMatcher, RequestMatcherError, published_text, written_text};
 pub use set::{DefaultPolicy, DefaultPolicyError, PolicySet, PolicySetError};
-pub use warning::Doubt;
+pub use warning::RuleWarning;
 
 use crate::Prefix;
+
+#[doc(hidden)]
+pub use crate::former_names::policy::*;
 
 /// The longest text of one rule, in bytes; 64 port ranges and two long selectors fit.
 pub const MAX_RULE_BYTES: usize = 2048;
@@ -39,11 +42,11 @@ pub const MAX_NAME_BYTES: usize = 63;
 
 /// One line of the packet filter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Rule {
+pub struct FilterRule {
     /// The action for a matching packet.
-    pub action: Action,
+    pub action: FilterAction,
     /// The upper-layer protocol that matches.
-    pub protocol: Protocol,
+    pub protocol: RuleProtocol,
     /// Destination ports that match, in the order written; empty matches every port. Only for TCP and UDP.
     pub ports: Vec<PortRange>,
     /// The packet's source.
@@ -54,11 +57,11 @@ pub struct Rule {
     pub options: RuleOptions,
 }
 
-impl Rule {
+impl FilterRule {
     /// Whether it only refuses some requests. Later rules then decide about the connection.
     #[must_use]
     pub fn leaves_connections(&self) -> bool {
-        self.options.http.is_some() && self.action != Action::Allow
+        self.options.http.is_some() && self.action != FilterAction::Allow
     }
 
     /// Whether it is the line `published closed`.
@@ -83,7 +86,7 @@ impl Rule {
 /// The action of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum FilterAction {
     /// Lets the packet pass.
     Allow,
     /// Drops the packet silently.
@@ -92,7 +95,7 @@ pub enum Action {
     Reject,
 }
 
-impl Action {
+impl FilterAction {
     /// The word used in a rule.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -106,14 +109,14 @@ impl Action {
 
 /// The upper-layer protocol a rule matches: an IP protocol number after extension headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Protocol {
+pub enum RuleProtocol {
     /// Every protocol.
     Any,
     /// One protocol number.
     Number(u8),
 }
 
-impl Protocol {
+impl RuleProtocol {
     /// ICMP for IPv4.
     pub const ICMP: Self = Self::Number(1);
     /// TCP.
@@ -218,7 +221,7 @@ pub struct RuleOptions {
     /// The rule's name in output.
     pub name: Option<String>,
     /// The HTTP requests to which the rule is limited.
-    pub http: Option<Box<Requests>>,
+    pub http: Option<Box<RequestMatcher>>,
     /// Keep a domain's addresses open while they are in use, for clients that look a name up only once.
     pub renew: bool,
 }

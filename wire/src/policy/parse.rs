@@ -1,12 +1,12 @@
-//! From text to a [`Rule`]: one pass over the words, each error naming the word and what was expected in its place.
+//! From text to a [`FilterRule`]: one pass over the words, each error naming the word and what was expected in its place.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use super::requests::{METHODS, PATHS, Requests};
+use super::requests::{METHODS, PATHS, RequestMatcher};
 use super::{
-    Action, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, Protocol, Rule, RuleOptions, Selector, excerpt, is_label,
-    is_name,
+    FilterAction, FilterRule, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, RuleOptions, RuleProtocol, Selector, excerpt,
+    is_label, is_name,
 };
 use super::{domain, project};
 use crate::Prefix;
@@ -118,7 +118,7 @@ impl<'a> WordReader<'a> {
     }
 }
 
-impl FromStr for Rule {
+impl FromStr for FilterRule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -138,12 +138,12 @@ impl FromStr for Rule {
         }
         words.keyword("to", "to SELECTOR")?;
         let to = selector(&mut words)?;
-        let options = options(&mut words, protocol == Protocol::TCP && !ports.is_empty())?;
+        let options = options(&mut words, protocol == RuleProtocol::TCP && !ports.is_empty())?;
         if matches!(to, Selector::Domain(_)) && options.http.is_some() {
             let expected = "no `http`, because requests to a domain do not go through a proxy";
             return Err(RuleError::Unexpected { position: 6, found: excerpt(&to.to_string()), expected });
         }
-        if options.renew && (action != Action::Allow || !matches!(to, Selector::Domain(_))) {
+        if options.renew && (action != FilterAction::Allow || !matches!(to, Selector::Domain(_))) {
             return Err(words.unexpected("renew", "it only in a rule that allows a domain"));
         }
         if let (Selector::Prefix(a), Selector::Prefix(b)) = (&from, &to)
@@ -156,7 +156,7 @@ impl FromStr for Rule {
 }
 
 /// The line `published closed`.
-fn published(words: &mut WordReader<'_>) -> Result<Rule, RuleError> {
+fn published(words: &mut WordReader<'_>) -> Result<FilterRule, RuleError> {
     words.keyword("published", "published")?;
     words.keyword("closed", "closed; without this line, published ports are open")?;
     if let Ok(word) = words.next("") {
@@ -164,9 +164,9 @@ fn published(words: &mut WordReader<'_>) -> Result<Rule, RuleError> {
             words.unexpected(word, "the end of the line; write `allow` rules for the ports that are to be open")
         );
     }
-    Ok(Rule {
-        action: Action::Deny,
-        protocol: Protocol::Any,
+    Ok(FilterRule {
+        action: FilterAction::Deny,
+        protocol: RuleProtocol::Any,
         ports: Vec::new(),
         from: Selector::Any,
         to: Selector::Published,
@@ -174,16 +174,16 @@ fn published(words: &mut WordReader<'_>) -> Result<Rule, RuleError> {
     })
 }
 
-fn action(words: &mut WordReader<'_>) -> Result<Action, RuleError> {
+fn action(words: &mut WordReader<'_>) -> Result<FilterAction, RuleError> {
     const EXPECTED: &str = "allow, deny or reject";
     let word = words.next(EXPECTED)?;
-    [Action::Allow, Action::Deny, Action::Reject]
+    [FilterAction::Allow, FilterAction::Deny, FilterAction::Reject]
         .into_iter()
         .find(|action| action.name() == word)
         .ok_or_else(|| words.unexpected(word, EXPECTED))
 }
 
-fn traffic(words: &mut WordReader<'_>) -> Result<(Protocol, Vec<PortRange>), RuleError> {
+fn traffic(words: &mut WordReader<'_>) -> Result<(RuleProtocol, Vec<PortRange>), RuleError> {
     let word = words.next(PROTOCOL)?;
     let (name, list) = word.split_once('/').map_or((word, None), |(name, list)| (name, Some(list)));
     let protocol = protocol(name).ok_or_else(|| words.unexpected(name, PROTOCOL))?;
@@ -203,14 +203,14 @@ fn traffic(words: &mut WordReader<'_>) -> Result<(Protocol, Vec<PortRange>), Rul
     Ok((protocol, ports))
 }
 
-fn protocol(name: &str) -> Option<Protocol> {
+fn protocol(name: &str) -> Option<RuleProtocol> {
     match name {
-        "any" => Some(Protocol::Any),
-        "tcp" => Some(Protocol::TCP),
-        "udp" => Some(Protocol::UDP),
-        "icmp" => Some(Protocol::ICMP),
-        "icmpv6" => Some(Protocol::ICMPV6),
-        _ => number(name, 3)?.try_into().ok().map(Protocol::Number),
+        "any" => Some(RuleProtocol::Any),
+        "tcp" => Some(RuleProtocol::TCP),
+        "udp" => Some(RuleProtocol::UDP),
+        "icmp" => Some(RuleProtocol::ICMP),
+        "icmpv6" => Some(RuleProtocol::ICMPV6),
+        _ => number(name, 3)?.try_into().ok().map(RuleProtocol::Number),
     }
 }
 
@@ -272,9 +272,9 @@ fn named(words: &WordReader<'_>, name: &str, expected: &'static str) -> Result<S
     if is_name(name) { Ok(name.to_owned()) } else { Err(words.unexpected(name, expected)) }
 }
 
-fn requests(words: &mut WordReader<'_>) -> Result<Requests, RuleError> {
+fn requests(words: &mut WordReader<'_>) -> Result<RequestMatcher, RuleError> {
     let word = words.next(METHODS)?;
-    let requests = Requests::with_methods(word).ok_or_else(|| words.unexpected(word, METHODS))?;
+    let requests = RequestMatcher::with_methods(word).ok_or_else(|| words.unexpected(word, METHODS))?;
     if !words.rest.clone().next().is_some_and(|word| word.contains('/')) {
         return Ok(requests);
     }

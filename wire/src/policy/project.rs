@@ -25,15 +25,15 @@ pub fn named_by(selector: &Selector) -> Option<(&str, Option<&str>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Rule;
+    use super::super::FilterRule;
 
     #[test]
     fn project_and_service_are_written_back_as_they_were_read() {
         let text = "allow tcp/5432 from project:my_shop to project:my_shop/db.eu";
-        assert_eq!(text.parse::<Rule>().unwrap().to_string(), text);
+        assert_eq!(text.parse::<FilterRule>().unwrap().to_string(), text);
 
         for name in ["", "/db", "shop/", "shop/db/1", &format!("{}/db", "a".repeat(48))] {
-            assert!(format!("allow tcp from any to project:{name}").parse::<Rule>().is_err(), "{name}");
+            assert!(format!("allow tcp from any to project:{name}").parse::<FilterRule>().is_err(), "{name}");
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::Prefix;
 #[doc(hidden)]
 pub use crate::former_names::policy_recorded::*;
 
-type Labels = BTreeMap<String, String>;
+type LabelMap = BTreeMap<String, String>;
 
 /// The longest recording, in seconds.
 pub const MAX_SECONDS: u64 = 7 * 86_400;
@@ -21,7 +21,7 @@ pub const ANY_PROTOCOL: u8 = 0;
 /// The kind of thing at one end of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Role {
+pub enum RecordedEndKind {
     /// Containers that no rule but one with an address tells apart.
     Container,
     /// A host, at one of its addresses.
@@ -42,7 +42,7 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecordedEnd {
     /// Its kind.
-    pub role: Role,
+    pub role: RecordedEndKind,
     /// Its address, or that of the first that was seen.
     pub address: IpAddr,
     /// The name of the container, host or device.
@@ -55,8 +55,8 @@ pub struct RecordedEnd {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
     /// Its labels, unless the flow crossed a link on which they do not count.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    #[serde(default, skip_serializing_if = "LabelMap::is_empty")]
+    pub labels: LabelMap,
     /// The services that have an instance at the address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
@@ -71,7 +71,7 @@ pub struct RecordedEnd {
     pub siblings: Vec<(IpAddr, String)>,
     /// Anything else that bears on its flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub circumstance: Option<Circumstance>,
+    pub circumstance: Option<EndAttribute>,
     /// In the history of a Kubernetes node, the pods that it stands for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Box<RecordedPod>>,
@@ -83,11 +83,11 @@ pub struct RecordedPod {
     /// Their namespace.
     pub namespace: String,
     /// Its labels.
-    pub namespace_labels: Labels,
+    pub namespace_labels: LabelMap,
     /// Their name, or a pattern such as `web-*`.
     pub name: String,
     /// Their labels.
-    pub labels: Labels,
+    pub labels: LabelMap,
     /// Their named ports, each with its protocol's number and its own.
     pub ports: Vec<(String, u8, u16)>,
 }
@@ -95,7 +95,7 @@ pub struct RecordedPod {
 /// An attribute of an end that no selector names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Circumstance {
+pub enum EndAttribute {
     /// The source called it after the answers for its names had expired.
     Expired,
     /// It is one of the host's DNS servers, which Docker's resolver has asked from the container's address.
@@ -112,7 +112,7 @@ pub enum Circumstance {
 impl RecordedEnd {
     /// An end of which nothing more is known.
     #[must_use]
-    pub fn at(role: Role, address: IpAddr) -> Self {
+    pub fn at(role: RecordedEndKind, address: IpAddr) -> Self {
         let (name, host, network, labels, services, domains, aliases, siblings) = Default::default();
         Self {
             role,
@@ -134,10 +134,10 @@ impl RecordedEnd {
     #[must_use]
     pub fn is_one_of_many(&self) -> bool {
         match self.role {
-            Role::Container => !self.labels.is_empty() || !self.services.is_empty() || self.pod.is_some(),
-            Role::Server => !self.domains.is_empty(),
-            Role::Anyone | Role::Name => true,
-            Role::Host | Role::Device | Role::Machine => false,
+            RecordedEndKind::Container => !self.labels.is_empty() || !self.services.is_empty() || self.pod.is_some(),
+            RecordedEndKind::Server => !self.domains.is_empty(),
+            RecordedEndKind::Anyone | RecordedEndKind::Name => true,
+            RecordedEndKind::Host | RecordedEndKind::Device | RecordedEndKind::Machine => false,
         }
     }
 }
@@ -206,7 +206,7 @@ impl RecordedFlow {
 /// The times and the losses of a recording. Times are in seconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Coverage {
+pub struct RecordingCoverage {
     /// Its start.
     pub since: u64,
     /// Its end, which may lie ahead.
@@ -231,9 +231,9 @@ pub struct Coverage {
 
 /// A recording, or a part of one that continues an earlier part.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
+pub struct RecordingData {
     /// Its times and losses.
-    pub coverage: Coverage,
+    pub coverage: RecordingCoverage,
     /// Its ends.
     pub ends: Vec<RecordedEnd>,
     /// Its flows. They refer only to ends of this part or an earlier one.

@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, Rule, RuleOptions, Selector, excerpt};
+use super::{FilterAction, FilterRule, RuleOptions, Selector, excerpt};
 
 /// The most methods of a clause, and the most paths.
 const MAX_LISTED: usize = 32;
@@ -31,7 +31,7 @@ pub(super) const PATHS: &str =
 /// The requests that a rule is about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Requests {
+pub struct RequestMatcher {
     methods: Vec<String>,
     paths: Vec<String>,
 }
@@ -39,12 +39,12 @@ pub struct Requests {
 /// A text is not `METHODS [PATHS]`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("found `{found}`, expected {expected}")]
-pub struct RequestsError {
+pub struct RequestMatcherError {
     found: String,
     expected: &'static str,
 }
 
-impl Requests {
+impl RequestMatcher {
     /// All requests with these methods; `None` if the word is no such list.
     pub(super) fn with_methods(word: &str) -> Option<Self> {
         let is_method = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
@@ -76,11 +76,11 @@ impl Requests {
     /// Whether a rule with this action covers a request whose path is normalised. A rule that refuses ignores the path's case,
     /// because some servers do.
     #[must_use]
-    pub fn cover(&self, action: Action, method: &str, path: &str) -> bool {
+    pub fn cover(&self, action: FilterAction, method: &str, path: &str) -> bool {
         let fits = |desired: &str, given: &str| match action {
             _ if desired == "*" => true,
-            Action::Allow => desired == given,
-            Action::Deny | Action::Reject => desired.eq_ignore_ascii_case(given),
+            FilterAction::Allow => desired == given,
+            FilterAction::Deny | FilterAction::Reject => desired.eq_ignore_ascii_case(given),
         };
         let is_below = |prefix: &String| {
             let mut given = segments(path);
@@ -100,11 +100,11 @@ fn list(word: &str, is_valid: impl Fn(&str) -> bool) -> Option<Vec<String>> {
     items.filter(|items| items.len() <= MAX_LISTED)
 }
 
-impl FromStr for Requests {
-    type Err = RequestsError;
+impl FromStr for RequestMatcher {
+    type Err = RequestMatcherError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refuse = |found, expected| RequestsError { found: excerpt(found), expected };
+        let refuse = |found, expected| RequestMatcherError { found: excerpt(found), expected };
         let (methods, paths) = text.trim().split_once(char::is_whitespace).unwrap_or((text.trim(), ""));
         let requests = Self::with_methods(methods).ok_or_else(|| refuse(methods, METHODS))?;
         match paths.trim_start() {
@@ -114,23 +114,23 @@ impl FromStr for Requests {
     }
 }
 
-impl fmt::Display for Requests {
+impl fmt::Display for RequestMatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&if self.methods.is_empty() { "any".to_owned() } else { self.methods.join(",") })?;
         if self.paths.is_empty() { Ok(()) } else { write!(f, " {}", self.paths.join(",")) }
     }
 }
 
-impl TryFrom<String> for Requests {
-    type Error = RequestsError;
+impl TryFrom<String> for RequestMatcher {
+    type Error = RequestMatcherError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
     }
 }
 
-impl From<Requests> for String {
-    fn from(requests: Requests) -> Self {
+impl From<RequestMatcher> for String {
+    fn from(requests: RequestMatcher) -> Self {
         requests.to_string()
     }
 }
@@ -141,38 +141,38 @@ pub struct RequestCheck {
     /// A description of the rule, such as `rule 3`.
     pub by: String,
     /// Its action.
-    pub action: Action,
+    pub action: FilterAction,
     /// Its requests; all if absent.
-    pub requests: Option<Requests>,
+    pub requests: Option<RequestMatcher>,
     /// Whether it only reports what it would refuse.
     pub is_audited: bool,
 }
 
 /// The plain rule that an older host gets for a rule about requests. One on audit refuses nothing there either.
-fn placeholder(rule: &Rule) -> String {
+fn placeholder(rule: &FilterRule) -> String {
     let action = match (rule.options.audit, rule.action) {
-        (false, _) => Action::Reject,
-        (true, Action::Allow) => Action::Allow,
+        (false, _) => FilterAction::Reject,
+        (true, FilterAction::Allow) => FilterAction::Allow,
         (true, _) => return String::new(),
     };
     let options = RuleOptions { name: Some(PLACEHOLDER_NAME.to_owned()), ..RuleOptions::default() };
-    format!("{} ", Rule { action, options, ..rule.clone() })
+    format!("{} ", FilterRule { action, options, ..rule.clone() })
 }
 
 /// The rule that an older host gets for one with a domain or a project. It allows nothing, and refuses at least as much.
-fn wider_placeholder(rule: Rule) -> String {
-    let refuses = if rule.options.http.is_some() { !rule.options.audit } else { rule.action != Action::Allow };
+fn wider_placeholder(rule: FilterRule) -> String {
+    let refuses = if rule.options.http.is_some() { !rule.options.audit } else { rule.action != FilterAction::Allow };
     if !refuses {
         return String::new();
     }
 
     let is_new = |end: &Selector| end.is_domain_or_project() || matches!(end, Selector::Device(_));
     let [from, to] = [rule.from, rule.to].map(|end| if is_new(&end) { Selector::Any } else { end });
-    placeholder(&Rule { from, to, options: RuleOptions::default(), ..rule })
+    placeholder(&FilterRule { from, to, options: RuleOptions::default(), ..rule })
 }
 
 fn placeholder_for(line: &str) -> Option<String> {
-    let rule: Rule = line.split('#').next()?.parse().ok()?;
+    let rule: FilterRule = line.split('#').next()?.parse().ok()?;
     if rule.names_domain_or_project() {
         return Some(wider_placeholder(rule));
     }
@@ -187,7 +187,7 @@ fn placeholder_for(line: &str) -> Option<String> {
 fn with_renewal_as<'a>(line: &'a str, present: &str, desired: &str) -> Cow<'a, str> {
     let has_renewal = |(before, after): &(&str, &str)| {
         let is_last = after.trim_start().is_empty() || after.trim_start().starts_with('#');
-        is_last && format!("{before}{RENEW}").parse().is_ok_and(|rule: Rule| rule.options.renew)
+        is_last && format!("{before}{RENEW}").parse().is_ok_and(|rule: FilterRule| rule.options.renew)
     };
     let mut splits = line.match_indices(present).map(|(at, _)| (&line[..at], &line[at + present.len()..]));
     splits.find(has_renewal).map_or(line.into(), |(before, after)| format!("{before}{desired}{after}").into())
@@ -222,19 +222,19 @@ mod tests {
 
     #[test]
     fn path_covers_whole_segments_below_it() {
-        let requests: Requests = "GET,HEAD /items/,/users/*/name".parse().unwrap();
+        let requests: RequestMatcher = "GET,HEAD /items/,/users/*/name".parse().unwrap();
         let covers = |action, line: &str| {
             let (method, path) = line.split_once(' ').unwrap();
             requests.cover(action, method, path)
         };
         for line in ["GET /items", "HEAD /items/", "GET /items/7", "GET /users/7/name/first"] {
-            assert!(covers(Action::Allow, line), "{line}");
+            assert!(covers(FilterAction::Allow, line), "{line}");
         }
         for line in ["POST /items", "GET /itemsx", "GET /", "GET /users/name", "GET /users/7/mail", "GET /ITEMS"] {
-            assert!(!covers(Action::Allow, line), "{line}");
+            assert!(!covers(FilterAction::Allow, line), "{line}");
         }
-        assert!(covers(Action::Deny, "GET /ITEMS/7"));
-        assert!("any /".parse::<Requests>().unwrap().cover(Action::Allow, "PUT", "/"));
+        assert!(covers(FilterAction::Deny, "GET /ITEMS/7"));
+        assert!("any /".parse::<RequestMatcher>().unwrap().cover(FilterAction::Allow, "PUT", "/"));
     }
 
     #[test]
@@ -242,10 +242,10 @@ mod tests {
         for text in
             ["", "get", "ANY", "GET,", "GET items", "GET /a*", "GET /a//b", "GET /a/..", "GET /%61", "GET /a /b"]
         {
-            assert!(text.parse::<Requests>().is_err(), "{text}");
+            assert!(text.parse::<RequestMatcher>().is_err(), "{text}");
         }
         for rule in ["allow udp/53 from any to any http GET", "allow tcp from any to any http GET"] {
-            assert_eq!(rule.parse::<Rule>(), Err(super::super::RuleError::HttpWithoutPort { position: 7 }));
+            assert_eq!(rule.parse::<FilterRule>(), Err(super::super::RuleError::HttpWithoutPort { position: 7 }));
         }
     }
 
@@ -284,9 +284,9 @@ mod tests {
         let rules = text.parse::<PolicySet>().unwrap().rules;
         assert_eq!(Vec::from_iter(rules.iter().map(|rule| rule.options.renew)), [true, false, false]);
         for end in ["any renew", "domain:a.test renew log", "domain:a.test renew renew"] {
-            assert!(format!("allow tcp from any to {end}").parse::<Rule>().is_err(), "{end}");
+            assert!(format!("allow tcp from any to {end}").parse::<FilterRule>().is_err(), "{end}");
         }
-        assert!("deny tcp from any to domain:a.test renew".parse::<Rule>().is_err());
+        assert!("deny tcp from any to domain:a.test renew".parse::<FilterRule>().is_err());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Rule, RuleError};
+use super::{FilterRule, RuleError};
 
 /// The policy for packets that no rule matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct PolicySet {
     pub default: DefaultPolicy,
     /// The rules, first match first.
     #[serde(default)]
-    pub rules: Vec<Rule>,
+    pub rules: Vec<FilterRule>,
 }
 
 /// Why a policy text was refused.

@@ -4,12 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn rule(text: &str) -> Rule {
+fn rule(text: &str) -> FilterRule {
     text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
 fn error(text: &str) -> String {
-    text.parse::<Rule>().expect_err(text).to_string()
+    text.parse::<FilterRule>().expect_err(text).to_string()
 }
 
 #[test]
@@ -86,11 +86,11 @@ fn errors_name_the_word_and_what_was_expected() {
 #[test]
 fn limits_are_held() {
     let ports = |count: usize| (1..=count).map(|p| p.to_string()).collect::<Vec<_>>().join(",");
-    assert!(format!("allow tcp/{} from any to any", ports(64)).parse::<Rule>().is_ok());
+    assert!(format!("allow tcp/{} from any to any", ports(64)).parse::<FilterRule>().is_ok());
     assert!(error(&format!("allow tcp/{} from any to any", ports(65))).contains("65 port ranges"));
     assert!(error(&"x".repeat(MAX_RULE_BYTES + 1)).contains("2049 bytes"));
-    assert!(format!("allow tcp from host:{} to any", "a".repeat(63)).parse::<Rule>().is_ok());
-    assert!(format!("allow tcp from host:{} to any", "a".repeat(64)).parse::<Rule>().is_err());
+    assert!(format!("allow tcp from host:{} to any", "a".repeat(63)).parse::<FilterRule>().is_ok());
+    assert!(format!("allow tcp from host:{} to any", "a".repeat(64)).parse::<FilterRule>().is_err());
 }
 
 #[test]
@@ -123,36 +123,36 @@ pub(crate) fn any_selector() -> impl Strategy<Value = Selector> {
 
 prop_compose! {
     fn any_rule()(
-        action in prop_oneof![Just(Action::Allow), Just(Action::Deny), Just(Action::Reject)],
-        protocol in prop_oneof![Just(Protocol::Any), Just(Protocol::TCP), Just(Protocol::UDP), any::<u8>().prop_map(Protocol::Number)],
+        action in prop_oneof![Just(FilterAction::Allow), Just(FilterAction::Deny), Just(FilterAction::Reject)],
+        protocol in prop_oneof![Just(RuleProtocol::Any), Just(RuleProtocol::TCP), Just(RuleProtocol::UDP), any::<u8>().prop_map(RuleProtocol::Number)],
         ports in proptest::collection::vec((1u16.., 1u16..), 0..5),
         from in any_selector(),
         to in any_selector(),
         (log, count, audit) in any::<(bool, bool, bool)>(),
         name in proptest::option::of("[a-z0-9][a-z0-9._-]{0,20}"),
-    ) -> Rule {
+    ) -> FilterRule {
         let ports = if protocol.has_ports() {
             ports.into_iter().map(|(a, b)| PortRange::new(a.min(b), a.max(b)).expect("ordered")).collect()
         } else {
             Vec::new()
         };
-        Rule { action, protocol, ports, from, to, options: RuleOptions { log, count, audit, name, ..RuleOptions::default() } }
+        FilterRule { action, protocol, ports, from, to, options: RuleOptions { log, count, audit, name, ..RuleOptions::default() } }
     }
 }
 
-fn families_agree(rule: &Rule) -> bool {
+fn families_agree(rule: &FilterRule) -> bool {
     !matches!((&rule.from, &rule.to), (Selector::Prefix(a), Selector::Prefix(b)) if a.is_ipv4() != b.is_ipv4())
 }
 
 proptest! {
     #[test]
     fn printed_rule_parses_back(rule in any_rule().prop_filter("one family", families_agree)) {
-        prop_assert_eq!(rule.to_string().parse::<Rule>(), Ok(rule));
+        prop_assert_eq!(rule.to_string().parse::<FilterRule>(), Ok(rule));
     }
 
     #[test]
     fn arbitrary_text_never_panics(text in "\\PC{0,200}") {
-        let _ = text.parse::<Rule>();
+        let _ = text.parse::<FilterRule>();
         let _ = text.parse::<PolicySet>();
     }
 
@@ -166,8 +166,8 @@ proptest! {
             0..12,
         )
     ) {
-        if let Ok(rule) = words.join(" ").parse::<Rule>() {
-            prop_assert_eq!(rule.to_string().parse::<Rule>(), Ok(rule));
+        if let Ok(rule) = words.join(" ").parse::<FilterRule>() {
+            prop_assert_eq!(rule.to_string().parse::<FilterRule>(), Ok(rule));
         }
     }
 }
@@ -177,6 +177,6 @@ fn line_that_closes_published_ports_has_one_form() {
     let set: PolicySet = "published   closed # all of them\ndefault members".parse().unwrap();
     assert_eq!(set.to_string(), "published closed\ndefault members\n");
     for wrong in ["published", "published open", "published closed tcp/80", "deny any from any to published"] {
-        assert!(wrong.parse::<Rule>().is_err(), "{wrong}");
+        assert!(wrong.parse::<FilterRule>().is_err(), "{wrong}");
     }
 }

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::{Action, PolicySet, Protocol, Rule, Selector};
+use super::{FilterAction, FilterRule, PolicySet, RuleProtocol, Selector};
 
 /// IP protocols that people filter by number: ICMP, IGMP, IP-in-IP, TCP, UDP, DCCP, IPv6, GRE, ESP, AH, ICMPv6, OSPF,
 /// PIM, VRRP, L2TP, SCTP and UDP-Lite.
@@ -18,14 +18,14 @@ const RESERVED_LABELS: [&str; 5] = ["com.docker.", "io.docker.", "org.dockerproj
 
 /// A word of a rule that is probably misread.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Doubt {
+pub struct RuleWarning {
     /// The rule's number, counted from 1.
     rule: usize,
-    kind: Kind,
+    kind: RuleWarningKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Kind {
+enum RuleWarningKind {
     PortAsProtocol(u8),
     PortAsSelector { word: String, read_as: &'static str },
     ReservedLabel(&'static str),
@@ -36,29 +36,29 @@ enum Kind {
 impl PolicySet {
     /// Returns the words that are probably misread, in the order of the rules. It needs no knowledge of the cluster.
     #[must_use]
-    pub fn doubts(&self) -> Vec<Doubt> {
+    pub fn doubts(&self) -> Vec<RuleWarning> {
         let numbered = self.rules.iter().zip(1..);
-        numbered.flat_map(|(rule, number)| kinds(rule).map(move |kind| Doubt { rule: number, kind })).collect()
+        numbered.flat_map(|(rule, number)| kinds(rule).map(move |kind| RuleWarning { rule: number, kind })).collect()
     }
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for RuleWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rule {}: ", self.rule)?;
         match &self.kind {
-            Kind::PortAsProtocol(number) => {
+            RuleWarningKind::PortAsProtocol(number) => {
                 write!(f, "`{number}` is read as an IP protocol; for the port, write tcp/{number} or udp/{number}")
             }
-            Kind::PortAsSelector { word, read_as } => {
+            RuleWarningKind::PortAsSelector { word, read_as } => {
                 write!(f, "`{word}` is read as {read_as}; a port follows the protocol, as in tcp/443")
             }
-            Kind::LabelAsSelector { key, value } => {
+            RuleWarningKind::LabelAsSelector { key, value } => {
                 write!(f, "`{key}={value}` is read as a container's label; for the {key}, write `{key}:{value}`")
             }
-            Kind::AuditRefuses => f.write_str(
+            RuleWarningKind::AuditRefuses => f.write_str(
                 "without `http`, `audit` only logs, and the rule still refuses; to try it, write `allow` with `audit`",
             ),
-            Kind::ReservedLabel(prefix) => write!(
+            RuleWarningKind::ReservedLabel(prefix) => write!(
                 f,
                 "the plugins do not pass on container labels that begin with `{prefix}`; use `project:NAME/SERVICE` or a label of your own"
             ),
@@ -66,32 +66,32 @@ impl fmt::Display for Doubt {
     }
 }
 
-fn kinds(rule: &Rule) -> impl Iterator<Item = Kind> {
+fn kinds(rule: &FilterRule) -> impl Iterator<Item = RuleWarningKind> {
     let protocol = match rule.protocol {
-        Protocol::Number(number) if number != 0 && !USUAL_PROTOCOLS.contains(&number) => {
-            Some(Kind::PortAsProtocol(number))
+        RuleProtocol::Number(number) if number != 0 && !USUAL_PROTOCOLS.contains(&number) => {
+            Some(RuleWarningKind::PortAsProtocol(number))
         }
         _ => None,
     };
     let from = in_selector(rule, &rule.from);
     let to = in_selector(rule, &rule.to).filter(|to| Some(to) != from.as_ref());
-    let refuses_on_audit = rule.action != Action::Allow && rule.options.audit && rule.options.http.is_none();
-    [protocol, from, to, refuses_on_audit.then_some(Kind::AuditRefuses)].into_iter().flatten()
+    let refuses_on_audit = rule.action != FilterAction::Allow && rule.options.audit && rule.options.http.is_none();
+    [protocol, from, to, refuses_on_audit.then_some(RuleWarningKind::AuditRefuses)].into_iter().flatten()
 }
 
-fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
+fn in_selector(rule: &FilterRule, selector: &Selector) -> Option<RuleWarningKind> {
     if let Selector::Label { key, .. } = selector
         && super::project::named_by(selector).is_none()
         && let Some(prefix) = RESERVED_LABELS.into_iter().find(|prefix| key.starts_with(*prefix))
     {
-        return Some(Kind::ReservedLabel(prefix));
+        return Some(RuleWarningKind::ReservedLabel(prefix));
     }
     // The other selectors' words are common keys of labels, so only a daemon can tell whether one is meant.
     if let Selector::Label { key, value } = selector
         && key == "domain"
         && value.contains('.')
     {
-        return Some(Kind::LabelAsSelector { key: key.to_string(), value: value.to_string() });
+        return Some(RuleWarningKind::LabelAsSelector { key: key.to_string(), value: value.to_string() });
     }
     // If the rule has ports, its author knows the port syntax.
     if !rule.ports.is_empty() {
@@ -116,7 +116,7 @@ fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
         }
         _ => return None,
     };
-    Some(Kind::PortAsSelector { word, read_as })
+    Some(RuleWarningKind::PortAsSelector { word, read_as })
 }
 
 #[cfg(test)]

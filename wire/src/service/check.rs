@@ -6,22 +6,22 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::instance::{Health, Instance, is_id};
-use super::{Span, SpecError, is_service_name};
+use super::{SpecError, TimeSpan, is_service_name};
 
 /// The shortest time between two runs of a check.
-pub const MIN_CHECK_INTERVAL: Span = Span::from_millis(100);
+pub const MIN_CHECK_INTERVAL: TimeSpan = TimeSpan::from_millis(100);
 const MAX_URL_BYTES: usize = 1024;
 
 /// The test that a check runs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Probe {
+pub enum CheckProbe {
     /// Only opens a TCP connection.
     Tcp(SocketAddr),
     /// Requests a URL: 2xx is passing, 429 is a warning, and everything else is critical. Redirects are not followed.
     Http(String),
     /// Expects a status update at least this often.
-    Ttl(Span),
+    Ttl(TimeSpan),
 }
 
 /// One check of an instance.
@@ -35,13 +35,13 @@ pub struct CheckSpec {
     pub name: String,
     /// The test to run.
     #[serde(flatten)]
-    pub probe: Probe,
+    pub probe: CheckProbe,
     /// The time between two runs.
     #[serde(default = "interval")]
-    pub interval: Span,
+    pub interval: TimeSpan,
     /// The timeout for one run.
     #[serde(default = "timeout")]
-    pub timeout: Span,
+    pub timeout: TimeSpan,
     /// Consecutive failures before it becomes critical.
     #[serde(default = "fall")]
     pub fall: u8,
@@ -53,18 +53,18 @@ pub struct CheckSpec {
     pub initial: Health,
     /// How long it may stay critical before its instance is permanently removed; 0 means forever.
     #[serde(default)]
-    pub deregister_after: Span,
+    pub deregister_after: TimeSpan,
     /// Free-form notes.
     #[serde(default)]
     pub notes: String,
 }
 
-fn interval() -> Span {
-    Span::from_secs(10)
+fn interval() -> TimeSpan {
+    TimeSpan::from_secs(10)
 }
 
-fn timeout() -> Span {
-    Span::from_secs(2)
+fn timeout() -> TimeSpan {
+    TimeSpan::from_secs(2)
 }
 
 fn fall() -> u8 {
@@ -78,7 +78,7 @@ fn rise() -> u8 {
 impl CheckSpec {
     /// A check with the default timing.
     #[must_use]
-    pub fn new(probe: Probe) -> Self {
+    pub fn new(probe: CheckProbe) -> Self {
         Self {
             id: String::new(),
             name: String::new(),
@@ -88,7 +88,7 @@ impl CheckSpec {
             fall: fall(),
             rise: rise(),
             initial: Health::Critical,
-            deregister_after: Span::ZERO,
+            deregister_after: TimeSpan::ZERO,
             notes: String::new(),
         }
     }
@@ -100,9 +100,9 @@ impl CheckSpec {
             return self.name.clone();
         }
         match &self.probe {
-            Probe::Tcp(address) => format!("TCP {address}"),
-            Probe::Http(url) => format!("HTTP {url}"),
-            Probe::Ttl(ttl) => format!("TTL {ttl}"),
+            CheckProbe::Tcp(address) => format!("TCP {address}"),
+            CheckProbe::Http(url) => format!("HTTP {url}"),
+            CheckProbe::Ttl(ttl) => format!("TTL {ttl}"),
         }
     }
 
@@ -110,7 +110,7 @@ impl CheckSpec {
     /// secret.
     fn public_title(&self) -> String {
         match &self.probe {
-            Probe::Http(url) if self.name.is_empty() => {
+            CheckProbe::Http(url) if self.name.is_empty() => {
                 let authority = url.trim_start_matches("http://").split(['/', '?', '#']).next().unwrap_or_default();
                 format!("HTTP {}", authority.rsplit('@').next().unwrap_or_default())
             }
@@ -125,20 +125,22 @@ impl CheckSpec {
     pub fn check(&self) -> Result<(), SpecError> {
         let refuse = |field, why: String| Err(SpecError::new(field, why));
         match &self.probe {
-            Probe::Tcp(address) if address.port() == 0 => return refuse("tcp", "port 0 cannot be reached".to_owned()),
-            Probe::Http(url) => {
+            CheckProbe::Tcp(address) if address.port() == 0 => {
+                return refuse("tcp", "port 0 cannot be reached".to_owned());
+            }
+            CheckProbe::Http(url) => {
                 let rest = url.strip_prefix("http://").unwrap_or_default();
                 let is_plain = url.len() <= MAX_URL_BYTES && url.bytes().all(|byte| byte.is_ascii_graphic());
                 if !is_plain || rest.is_empty() || rest.starts_with('/') {
                     return refuse("http", "write a URL, as in http://10.42.1.7:8080/healthz".to_owned());
                 }
             }
-            Probe::Ttl(ttl) if *ttl < MIN_CHECK_INTERVAL => {
+            CheckProbe::Ttl(ttl) if *ttl < MIN_CHECK_INTERVAL => {
                 return refuse("ttl", format!("{ttl} is below {MIN_CHECK_INTERVAL}"));
             }
-            Probe::Tcp(_) | Probe::Ttl(_) => {}
+            CheckProbe::Tcp(_) | CheckProbe::Ttl(_) => {}
         }
-        if !matches!(self.probe, Probe::Ttl(_)) {
+        if !matches!(self.probe, CheckProbe::Ttl(_)) {
             if self.interval < MIN_CHECK_INTERVAL {
                 return refuse("interval", format!("{} is below {MIN_CHECK_INTERVAL}", self.interval));
             }
@@ -152,7 +154,7 @@ impl CheckSpec {
         if self.fall == 0 || self.rise == 0 {
             return refuse("fall", "`fall` and `rise` must be at least 1".to_owned());
         }
-        if !self.deregister_after.is_zero() && self.deregister_after < Span::from_secs(60) {
+        if !self.deregister_after.is_zero() && self.deregister_after < TimeSpan::from_secs(60) {
             return refuse("deregister_after", format!("{} is below 1m", self.deregister_after));
         }
         if !self.id.is_empty() && !is_id(&self.id) {
@@ -277,7 +279,7 @@ mod tests {
 
     #[test]
     fn ids_are_made_and_the_worst_check_counts() {
-        let tcp = || CheckSpec::new(Probe::Tcp("10.42.1.7:8080".parse().unwrap()));
+        let tcp = || CheckSpec::new(CheckProbe::Tcp("10.42.1.7:8080".parse().unwrap()));
         let whole = Registration { checks: vec![tcp(), tcp()], ..web(tcp()) }.complete().unwrap();
         assert_eq!([&whole.id, &whole.checks[1].id], ["web", "service:web:2"]);
         let health = |id: &str| if id.ends_with('2') { Health::Warning } else { Health::Passing };
@@ -288,17 +290,17 @@ mod tests {
 
     #[test]
     fn check_that_cannot_be_is_refused_with_its_field() {
-        let http = || CheckSpec::new(Probe::Http("http://10.42.1.7:8080/healthz".into()));
+        let http = || CheckSpec::new(CheckProbe::Http("http://10.42.1.7:8080/healthz".into()));
         assert!(web(http()).complete().is_ok());
         for (field, wrong) in [
-            ("http", CheckSpec { probe: Probe::Http("https://a/".into()), ..http() }),
-            ("http", CheckSpec { probe: Probe::Http("http://a b/".into()), ..http() }),
-            ("tcp", CheckSpec { probe: Probe::Tcp("10.42.1.7:0".parse().unwrap()), ..http() }),
-            ("ttl", CheckSpec { probe: Probe::Ttl(Span::ZERO), ..http() }),
-            ("interval", CheckSpec { interval: Span::ZERO, ..http() }),
-            ("timeout", CheckSpec { timeout: Span::from_secs(11), ..http() }),
+            ("http", CheckSpec { probe: CheckProbe::Http("https://a/".into()), ..http() }),
+            ("http", CheckSpec { probe: CheckProbe::Http("http://a b/".into()), ..http() }),
+            ("tcp", CheckSpec { probe: CheckProbe::Tcp("10.42.1.7:0".parse().unwrap()), ..http() }),
+            ("ttl", CheckSpec { probe: CheckProbe::Ttl(TimeSpan::ZERO), ..http() }),
+            ("interval", CheckSpec { interval: TimeSpan::ZERO, ..http() }),
+            ("timeout", CheckSpec { timeout: TimeSpan::from_secs(11), ..http() }),
             ("fall", CheckSpec { fall: 0, ..http() }),
-            ("deregister_after", CheckSpec { deregister_after: Span::from_secs(59), ..http() }),
+            ("deregister_after", CheckSpec { deregister_after: TimeSpan::from_secs(59), ..http() }),
             ("id", CheckSpec { id: "\n".into(), ..http() }),
         ] {
             assert_eq!(web(wrong).complete().unwrap_err().field, field);
@@ -310,7 +312,7 @@ mod tests {
 
     /// A registration with this many tags, pairs of metadata and checks.
     fn with_counts((tags, pairs, checks): (usize, usize, usize)) -> Registration {
-        let check = CheckSpec::new(Probe::Ttl(Span::from_secs(60)));
+        let check = CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(60)));
         Registration {
             tags: (0..tags).map(|n| format!("t{n}")).collect(),
             meta: (0..pairs).map(|n| (format!("k{n}"), "v".to_owned())).collect(),

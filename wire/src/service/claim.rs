@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::visitor::{self, Visitor, VisitorError};
-use super::{HOSTS_META, Span, is_service_name};
+use super::visitor::{self, VisitorEntry, VisitorError};
+use super::{HOSTS_META, TimeSpan, is_service_name};
 
 /// The key of the metadata that has a claim as `WORD=VALUE` pairs, with spaces between them.
 pub const SITE_META: &str = "overlay-site";
@@ -54,9 +54,9 @@ pub struct ClaimOptions {
     pub is_private: bool,
     /// Who may open its names. Two lists with nothing in common leave an empty one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub visitors: Option<BTreeSet<Visitor>>,
+    pub visitors: Option<BTreeSet<VisitorEntry>>,
     /// The wait for a response's head.
-    pub timeout: Option<Span>,
+    pub timeout: Option<TimeSpan>,
     /// The reason why the claim cannot be read. It must then get no requests.
     pub fault: Option<String>,
 }
@@ -162,7 +162,7 @@ impl SiteClaim {
             "scheme" if matches!(value, "http" | "https") => options.is_https = value == "https",
             "scheme" => return Err(ClaimError::Scheme),
             "timeout" => {
-                let timeout = value.parse().ok().filter(|timeout: &Span| !timeout.is_zero());
+                let timeout = value.parse().ok().filter(|timeout: &TimeSpan| !timeout.is_zero());
                 options.timeout = Some(timeout.ok_or(ClaimError::Timeout)?);
             }
             _ => return Err(ClaimError::UnknownWord),
@@ -201,7 +201,7 @@ impl SiteClaim {
         words.extend(options.is_private.then(|| "private=true".to_owned()));
         words.extend(options.timeout.map(|timeout| format!("timeout={timeout}")));
         if let Some(visitors) = &options.visitors {
-            let visitors: Vec<String> = visitors.iter().map(Visitor::to_string).collect();
+            let visitors: Vec<String> = visitors.iter().map(VisitorEntry::to_string).collect();
             words.push(format!("visitors={}{PRIVATE_FOR_OLDER}", visitors.join(",")));
         }
         (SITE_META.to_owned(), words.join(" "))

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Span, SpecError, is_service_name};
+use super::{SpecError, TimeSpan, is_service_name};
 
 /// The most ports of one service.
 pub const MAX_PORTS: usize = 8;
@@ -117,7 +117,7 @@ pub enum ServiceMode {
 /// How an instance is chosen for a new connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Algorithm {
+pub enum BalancingAlgorithm {
     /// In turn, by weight (smooth weighted round robin).
     #[serde(rename = "rr")]
     RoundRobin,
@@ -135,7 +135,7 @@ pub enum Algorithm {
     Ewma,
 }
 
-impl Algorithm {
+impl BalancingAlgorithm {
     /// All of them with their names in configuration and output.
     pub const NAMES: [(Self, &'static str); 6] = [
         (Self::RoundRobin, "rr"),
@@ -147,14 +147,14 @@ impl Algorithm {
     ];
 }
 
-impl fmt::Display for Algorithm {
+impl fmt::Display for BalancingAlgorithm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = Self::NAMES.iter().find(|(algorithm, _)| algorithm == self).map_or("", |(_, name)| name);
         f.pad(name)
     }
 }
 
-impl FromStr for Algorithm {
+impl FromStr for BalancingAlgorithm {
     type Err = SpecError;
 
     fn from_str(name: &str) -> Result<Self, SpecError> {
@@ -169,7 +169,7 @@ impl FromStr for Algorithm {
 /// The treatment of a connection that exceeds a limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Over {
+pub enum OverLimitAction {
     /// It is rejected immediately with a TCP reset or ICMP port unreachable.
     #[default]
     Reject,
@@ -190,26 +190,26 @@ pub struct ServiceLimits {
     /// Bytes per second, in both directions combined.
     pub bytes_per_sec: u64,
     /// The treatment of a connection that exceeds a limit.
-    pub over: Over,
+    pub over: OverLimitAction,
 }
 
 /// When a host ejects an instance that does not answer its connection attempts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Outlier {
+pub struct OutlierPolicy {
     /// Consecutive failures before ejection; 0 means never.
     pub consecutive: u8,
     /// The length of the first ejection. The nth lasts n times as long.
-    pub base: Span,
+    pub base: TimeSpan,
     /// The maximum length of an ejection.
-    pub max: Span,
+    pub max: TimeSpan,
     /// The maximum percentage of instances that are ejected. At least one always remains.
     pub max_percent: u8,
 }
 
-impl Default for Outlier {
+impl Default for OutlierPolicy {
     fn default() -> Self {
-        Self { consecutive: 3, base: Span::from_secs(10), max: Span::from_secs(300), max_percent: 50 }
+        Self { consecutive: 3, base: TimeSpan::from_secs(10), max: TimeSpan::from_secs(300), max_percent: 50 }
     }
 }
 
@@ -225,11 +225,11 @@ pub enum ClientKey {
 /// Whether a client sticks to the same instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Affinity {
+pub struct SessionAffinity {
     /// How a returning client is recognised.
     pub by: ClientKey,
     /// How long affinity lasts after the client's last connection; 0 disables it.
-    pub timeout: Span,
+    pub timeout: TimeSpan,
 }
 
 /// When nearby instances are preferred.
@@ -248,7 +248,7 @@ pub enum LocalityMode {
 /// How near an instance is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Nearness {
+pub enum LocalityLevel {
     /// On this host.
     Node,
     /// In its zone.
@@ -259,9 +259,9 @@ pub enum Nearness {
 
 /// A factor in hundredths, written as a decimal number: 1.4.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Factor(pub u16);
+pub struct OverprovisionFactor(pub u16);
 
-impl Serialize for Factor {
+impl Serialize for OverprovisionFactor {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             (f64::from(self.0) / 100.0).serialize(serializer)
@@ -271,7 +271,7 @@ impl Serialize for Factor {
     }
 }
 
-impl<'de> Deserialize<'de> for Factor {
+impl<'de> Deserialize<'de> for OverprovisionFactor {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if !deserializer.is_human_readable() {
             return u16::deserialize(deserializer).map(Self);
@@ -286,19 +286,19 @@ impl<'de> Deserialize<'de> for Factor {
 /// Whether nearby instances are preferred.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Locality {
+pub struct LocalityPolicy {
     /// The preferred levels, nearest first.
-    pub prefer: Vec<Nearness>,
+    pub prefer: Vec<LocalityLevel>,
     /// When they are preferred.
     pub mode: LocalityMode,
     /// A level takes all connections as long as its healthy share, multiplied by this factor, is enough.
-    pub overprovision: Factor,
+    pub overprovision: OverprovisionFactor,
 }
 
-impl Default for Locality {
+impl Default for LocalityPolicy {
     fn default() -> Self {
-        let prefer = vec![Nearness::Node, Nearness::Zone, Nearness::Region];
-        Self { prefer, mode: LocalityMode::Off, overprovision: Factor(140) }
+        let prefer = vec![LocalityLevel::Node, LocalityLevel::Zone, LocalityLevel::Region];
+        Self { prefer, mode: LocalityMode::Off, overprovision: OverprovisionFactor(140) }
     }
 }
 
@@ -318,7 +318,7 @@ pub enum OnFail {
 /// A new field must be left out of the text while it has its default, because older releases refuse unknown fields in files and requests.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
-pub struct Definition {
+pub struct ServiceDefinition {
     /// Its ports, without duplicates. If empty, the instances' ports are used.
     pub ports: Vec<ServicePort>,
     /// Whether it has an address of its own.
@@ -327,21 +327,21 @@ pub struct Definition {
     /// service range.
     pub vip: Vec<IpAddr>,
     /// How an instance is chosen.
-    pub lb: Algorithm,
+    pub lb: BalancingAlgorithm,
     /// Whether a client sticks to the same instance.
-    pub affinity: Affinity,
+    pub affinity: SessionAffinity,
     /// Whether nearby instances are preferred.
-    pub locality: Locality,
+    pub locality: LocalityPolicy,
     /// How long connections to a removed instance may continue.
-    pub drain: Span,
+    pub drain: TimeSpan,
     /// How long a new instance takes to ramp up to its full share.
-    pub slow_start: Span,
+    pub slow_start: TimeSpan,
     /// How many other instances are tried, transparently to the client, when a connection attempt fails.
     pub connect_retries: u8,
     /// Limits on the traffic that it accepts from one host.
     pub limits: ServiceLimits,
     /// When an instance is ejected.
-    pub outlier: Outlier,
+    pub outlier: OutlierPolicy,
     /// If the percentage of healthy instances falls below this, all instances are used; 0 means never.
     pub panic_threshold: u8,
     /// The treatment of the connections of an instance that fails its checks.
@@ -349,27 +349,27 @@ pub struct Definition {
     pub on_fail: OnFail,
 }
 
-impl Default for Definition {
+impl Default for ServiceDefinition {
     fn default() -> Self {
         Self {
             ports: Vec::new(),
             mode: ServiceMode::default(),
             vip: Vec::new(),
-            lb: Algorithm::default(),
-            affinity: Affinity::default(),
-            locality: Locality::default(),
-            drain: Span::from_secs(30),
-            slow_start: Span::ZERO,
+            lb: BalancingAlgorithm::default(),
+            affinity: SessionAffinity::default(),
+            locality: LocalityPolicy::default(),
+            drain: TimeSpan::from_secs(30),
+            slow_start: TimeSpan::ZERO,
             connect_retries: 2,
             limits: ServiceLimits::default(),
-            outlier: Outlier::default(),
+            outlier: OutlierPolicy::default(),
             panic_threshold: 0,
             on_fail: OnFail::default(),
         }
     }
 }
 
-impl Definition {
+impl ServiceDefinition {
     /// The keys of its fields.
     pub const KEYS: &[&str] = &[
         "ports",
@@ -452,17 +452,29 @@ mod tests {
     #[test]
     fn definition_that_contradicts_itself_is_refused_with_its_field() {
         let port = |text: &str| text.parse::<ServicePort>().unwrap();
-        let base = || Definition { ports: vec![port("http=80:8080")], ..Definition::default() };
+        let base = || ServiceDefinition { ports: vec![port("http=80:8080")], ..ServiceDefinition::default() };
         assert_eq!(base().check(), Ok(()));
         for (field, wrong) in [
-            ("ports", Definition { ports: vec![port("80"), port("80:81")], ..base() }),
-            ("ports", Definition { ports: vec![port("a=80"), port("a=81")], ..base() }),
-            ("ports", Definition { ports: vec![port("a_b=80")], ..base() }),
-            ("ports", Definition { ports: (1..10).map(|n| port(&n.to_string())).collect(), ..base() }),
-            ("vip", Definition { vip: vec!["10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()], ..base() }),
-            ("vip", Definition { vip: vec!["10.0.0.1".parse().unwrap()], mode: ServiceMode::Headless, ..base() }),
-            ("panic_threshold", Definition { panic_threshold: 101, ..base() }),
-            ("outlier", Definition { outlier: Outlier { base: Span::from_secs(301), ..Outlier::default() }, ..base() }),
+            ("ports", ServiceDefinition { ports: vec![port("80"), port("80:81")], ..base() }),
+            ("ports", ServiceDefinition { ports: vec![port("a=80"), port("a=81")], ..base() }),
+            ("ports", ServiceDefinition { ports: vec![port("a_b=80")], ..base() }),
+            ("ports", ServiceDefinition { ports: (1..10).map(|n| port(&n.to_string())).collect(), ..base() }),
+            (
+                "vip",
+                ServiceDefinition { vip: vec!["10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()], ..base() },
+            ),
+            (
+                "vip",
+                ServiceDefinition { vip: vec!["10.0.0.1".parse().unwrap()], mode: ServiceMode::Headless, ..base() },
+            ),
+            ("panic_threshold", ServiceDefinition { panic_threshold: 101, ..base() }),
+            (
+                "outlier",
+                ServiceDefinition {
+                    outlier: OutlierPolicy { base: TimeSpan::from_secs(301), ..OutlierPolicy::default() },
+                    ..base()
+                },
+            ),
         ] {
             assert_eq!(wrong.check().unwrap_err().field, field);
         }
@@ -472,7 +484,7 @@ mod tests {
     fn ninth_port_is_refused() {
         let with_ports = |count: u16| {
             let ports = (1..=count).map(|n| format!("p{n}={n}").parse().unwrap()).collect();
-            Definition { ports, ..Definition::default() }.check().map_err(|error| error.field)
+            ServiceDefinition { ports, ..ServiceDefinition::default() }.check().map_err(|error| error.field)
         };
         assert_eq!([8, 9].map(with_ports), [Ok(()), Err("ports")]);
     }

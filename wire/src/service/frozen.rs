@@ -4,9 +4,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Affinity, Algorithm, Definition, Locality, Outlier, ServiceLimits, ServiceMode, ServicePort, Span};
+use super::{
+    BalancingAlgorithm, LocalityPolicy, OutlierPolicy, ServiceDefinition, ServiceLimits, ServiceMode, ServicePort,
+    SessionAffinity, TimeSpan,
+};
 
-/// Declares the record with these fields of [`Definition`], and its conversions. Later fields get their defaults.
+/// Declares the record with these fields of [`ServiceDefinition`], and its conversions. Later fields get their defaults.
 macro_rules! record {
     ($($field:ident: $type:ty,)+) => {
         #[derive(Serialize, Deserialize)]
@@ -14,13 +17,13 @@ macro_rules! record {
             $($field: $type,)+
         }
 
-        impl From<Definition> for Record {
-            fn from(definition: Definition) -> Self {
+        impl From<ServiceDefinition> for Record {
+            fn from(definition: ServiceDefinition) -> Self {
                 Self { $($field: definition.$field,)+ }
             }
         }
 
-        impl From<Record> for Definition {
+        impl From<Record> for ServiceDefinition {
             fn from(record: Record) -> Self {
                 Self { $($field: record.$field,)+ ..Self::default() }
             }
@@ -32,20 +35,20 @@ record! {
     ports: Vec<ServicePort>,
     mode: ServiceMode,
     vip: Vec<IpAddr>,
-    lb: Algorithm,
-    affinity: Affinity,
-    locality: Locality,
-    drain: Span,
-    slow_start: Span,
+    lb: BalancingAlgorithm,
+    affinity: SessionAffinity,
+    locality: LocalityPolicy,
+    drain: TimeSpan,
+    slow_start: TimeSpan,
     connect_retries: u8,
     limits: ServiceLimits,
-    outlier: Outlier,
+    outlier: OutlierPolicy,
     panic_threshold: u8,
 }
 
 // In both, `Self::` is the inherent function that serde has derived, which has all fields by name.
 
-impl Serialize for Definition {
+impl Serialize for ServiceDefinition {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             return Self::serialize(self, serializer);
@@ -54,7 +57,7 @@ impl Serialize for Definition {
     }
 }
 
-impl<'de> Deserialize<'de> for Definition {
+impl<'de> Deserialize<'de> for ServiceDefinition {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
             return Self::deserialize(deserializer);

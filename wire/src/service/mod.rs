@@ -8,19 +8,23 @@ mod instance;
 mod span;
 pub mod visitor;
 
-pub use check::{CheckSpec, MIN_CHECK_INTERVAL, Probe, Registration};
+pub use check::{CheckProbe, CheckSpec, MIN_CHECK_INTERVAL, Registration};
 pub use definition::{
-    Affinity, Algorithm, ClientKey, Definition, Factor, Locality, LocalityMode, MAX_PORTS, MAX_WEIGHT, Nearness,
-    OnFail, Outlier, Over, PortProtocol, ServiceLimits, ServiceMode, ServicePort,
+    BalancingAlgorithm, ClientKey, LocalityLevel, LocalityMode, LocalityPolicy, MAX_PORTS, MAX_WEIGHT, OnFail,
+    OutlierPolicy, OverLimitAction, OverprovisionFactor, PortProtocol, ServiceDefinition, ServiceLimits, ServiceMode,
+    ServicePort, SessionAffinity,
 };
 pub use instance::{
     CheckStatus, HOSTS_META, HTTP2_META, Health, Instance, MAX_CHECKS, MAX_ID_BYTES, MAX_META, MAX_TAGS,
     MAX_TEXT_BYTES, MESH_META, UDP_META, is_id,
 };
-pub use span::{Span, SpanError};
+pub use span::{TimeSpan, TimeSpanError};
 
 #[cfg(test)]
 pub(crate) use instance::tests::instance as test_instance;
+
+#[doc(hidden)]
+pub use crate::former_names::service::*;
 
 /// Which value is invalid, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

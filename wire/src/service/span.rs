@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A length of time in whole milliseconds, up to 49 days; written as a number with its unit: `500ms`, `2s`, `10m`, `3h`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Span(u32);
+pub struct TimeSpan(u32);
 
 /// The units, the largest first, in milliseconds.
 const UNITS: [(&str, u32); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
@@ -17,9 +17,9 @@ const UNITS: [(&str, u32); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), (
 /// A string that is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a duration: write a number with ms, s, m or h, as in 500ms or 1m30s, up to 49 days")]
-pub struct SpanError(String);
+pub struct TimeSpanError(String);
 
-impl Span {
+impl TimeSpan {
     /// A duration of zero.
     pub const ZERO: Self = Self(0);
 
@@ -54,7 +54,7 @@ impl Span {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
         let mut rest = self.0;
@@ -68,17 +68,17 @@ impl fmt::Display for Span {
     }
 }
 
-impl fmt::Debug for Span {
+impl fmt::Debug for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl FromStr for Span {
-    type Err = SpanError;
+impl FromStr for TimeSpan {
+    type Err = TimeSpanError;
 
-    fn from_str(text: &str) -> Result<Self, SpanError> {
-        let refuse = || SpanError(text.chars().take(32).flat_map(char::escape_debug).collect());
+    fn from_str(text: &str) -> Result<Self, TimeSpanError> {
+        let refuse = || TimeSpanError(text.chars().take(32).flat_map(char::escape_debug).collect());
         let (mut rest, mut sum) = (text, 0u32);
         if rest.is_empty() {
             return Err(refuse());
@@ -96,13 +96,13 @@ impl FromStr for Span {
     }
 }
 
-impl Serialize for Span {
+impl Serialize for TimeSpan {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() { serializer.collect_str(self) } else { self.0.serialize(serializer) }
     }
 }
 
-impl<'de> Deserialize<'de> for Span {
+impl<'de> Deserialize<'de> for TimeSpan {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if !deserializer.is_human_readable() {
             return u32::deserialize(deserializer).map(Self);
@@ -119,19 +119,19 @@ mod tests {
     #[test]
     fn texts_have_a_number_with_a_unit() {
         for (text, millis) in [("0s", 0), ("500ms", 500), ("2s", 2000), ("1m30s", 90_000), ("3h", 10_800_000)] {
-            let span: Span = text.parse().unwrap();
+            let span: TimeSpan = text.parse().unwrap();
             assert_eq!((span.as_millis(), span.to_string().as_str()), (millis, text));
         }
         for bad in ["", "5", "s", "-1s", "1 s", "1d", "1.5s", "9999h", "5000000000ms", "1s!", "ü"] {
-            assert!(bad.parse::<Span>().is_err(), "{bad}");
+            assert!(bad.parse::<TimeSpan>().is_err(), "{bad}");
         }
     }
 
     proptest! {
         #[test]
         fn text_parses_back(millis in any::<u32>()) {
-            let span = Span::from_millis(millis);
-            prop_assert_eq!(span.to_string().parse::<Span>().unwrap(), span);
+            let span = TimeSpan::from_millis(millis);
+            prop_assert_eq!(span.to_string().parse::<TimeSpan>().unwrap(), span);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::policy::{is_name, project};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[non_exhaustive]
-pub enum Visitor {
+pub enum VisitorEntry {
     /// The clients with these addresses, other than devices.
     Range(Prefix),
     /// All devices.
@@ -32,7 +32,7 @@ pub enum Visitor {
 #[error("write an address, a prefix without host bits, devices, device:NAME, net:NAME or project:NAME")]
 pub struct VisitorError;
 
-impl Visitor {
+impl VisitorEntry {
     /// Whether it is a range with this address.
     #[must_use]
     pub fn has_address(&self, address: IpAddr) -> bool {
@@ -58,13 +58,13 @@ impl Visitor {
 
 /// Whether every entry of `narrow` lies within one of `wide`.
 #[must_use]
-pub fn includes(wide: &BTreeSet<Visitor>, narrow: &BTreeSet<Visitor>) -> bool {
+pub fn includes(wide: &BTreeSet<VisitorEntry>, narrow: &BTreeSet<VisitorEntry>) -> bool {
     narrow.iter().all(|inner| wide.iter().any(|outer| outer.covers(inner)))
 }
 
 /// The visitors that both lists have. Entries of different kinds have none in common, even if a container fits both.
 #[must_use]
-pub fn common(one: &BTreeSet<Visitor>, other: &BTreeSet<Visitor>) -> BTreeSet<Visitor> {
+pub fn common(one: &BTreeSet<VisitorEntry>, other: &BTreeSet<VisitorEntry>) -> BTreeSet<VisitorEntry> {
     let mut both = BTreeSet::new();
     for (narrow, wide) in [(one, other), (other, one)] {
         both.extend(narrow.iter().filter(|inner| wide.iter().any(|outer| outer.covers(inner))).cloned());
@@ -72,7 +72,7 @@ pub fn common(one: &BTreeSet<Visitor>, other: &BTreeSet<Visitor>) -> BTreeSet<Vi
     both
 }
 
-impl FromStr for Visitor {
+impl FromStr for VisitorEntry {
     type Err = VisitorError;
 
     fn from_str(text: &str) -> Result<Self, VisitorError> {
@@ -91,7 +91,7 @@ impl FromStr for Visitor {
     }
 }
 
-impl fmt::Display for Visitor {
+impl fmt::Display for VisitorEntry {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Range(range) => range.fmt(out),
@@ -104,7 +104,7 @@ impl fmt::Display for Visitor {
     }
 }
 
-impl TryFrom<String> for Visitor {
+impl TryFrom<String> for VisitorEntry {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -113,8 +113,8 @@ impl TryFrom<String> for Visitor {
     }
 }
 
-impl From<Visitor> for String {
-    fn from(visitor: Visitor) -> Self {
+impl From<VisitorEntry> for String {
+    fn from(visitor: VisitorEntry) -> Self {
         visitor.to_string()
     }
 }
@@ -123,17 +123,17 @@ impl From<Visitor> for String {
 mod tests {
     use super::*;
 
-    fn list(text: &str) -> BTreeSet<Visitor> {
+    fn list(text: &str) -> BTreeSet<VisitorEntry> {
         text.split_whitespace().map(|word| word.parse().unwrap()).collect()
     }
 
     #[test]
     fn entries_are_written_as_they_were_read_and_typos_are_refused() {
         for text in ["192.0.2.0/24", "2001:db8::/32", "devices", "device:a", "net:b", "project:c", "project:c/d"] {
-            assert_eq!(text.parse::<Visitor>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<VisitorEntry>().unwrap().to_string(), text);
         }
         for text in ["", "any", "device", "device:", "devices:a", "net:a b", "192.0.2.1/24", "project:a/", "a,b"] {
-            assert_eq!(text.parse::<Visitor>(), Err(VisitorError), "{text}");
+            assert_eq!(text.parse::<VisitorEntry>(), Err(VisitorError), "{text}");
         }
     }
 

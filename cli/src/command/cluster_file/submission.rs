@@ -9,7 +9,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, SecretSources};
-use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
+use overlay_definitions::{Definition, DefinitionId, DefinitionKind, DefinitionSet, older};
 use overlay_wire::definition::TrialId;
 
 use crate::command::Context;
@@ -34,7 +34,7 @@ pub(crate) enum SubmitMode {
 /// The kinds of which the cluster keeps only the definitions in the file.
 pub(crate) enum PruneScope {
     All,
-    Kinds(Vec<Kind>),
+    Kinds(Vec<DefinitionKind>),
 }
 
 pub(super) enum SubmitOutcome {
@@ -46,9 +46,9 @@ pub(super) enum SubmitOutcome {
 pub(super) struct AcceptedFile {
     pub(super) before: ActiveDefinitions,
     pub(super) desired: DefinitionSet,
-    pub(super) effects: BTreeMap<Key, DefinitionEffect>,
+    pub(super) effects: BTreeMap<DefinitionId, DefinitionEffect>,
     /// The definitions that stay although the file lacks them.
-    pub(super) kept: Vec<Key>,
+    pub(super) kept: Vec<DefinitionId>,
     pub(super) notes: Vec<String>,
     pub(super) trial: Option<TrialId>,
 }
@@ -72,7 +72,7 @@ impl DefinitionEffect {
         }
     }
 
-    fn on(key: &Key, before: &DefinitionSet, desired: &DefinitionSet) -> Self {
+    fn on(key: &DefinitionId, before: &DefinitionSet, desired: &DefinitionSet) -> Self {
         match (before.get(key), desired.get(key)) {
             (_, None) => Self::Removed,
             (None, Some(_)) => Self::Added,
@@ -86,7 +86,7 @@ impl DefinitionEffect {
 pub(crate) struct ActiveDefinitions {
     /// Those that this release can read.
     pub(super) definitions: DefinitionSet,
-    pub(super) on_trial: Vec<Key>,
+    pub(super) on_trial: Vec<DefinitionId>,
     /// The members' rights, by their names.
     pub(super) rights: BTreeMap<String, Vec<String>>,
     /// Remarks about anything that is left out, or that may not last.
@@ -104,14 +104,16 @@ impl ActiveDefinitions {
     /// Reads at least those of sites and the mesh, from a daemon of any release.
     pub(crate) fn read_sites(context: &mut Context<'_>) -> Result<Self, CliError> {
         match Self::read(context) {
-            Err(CliError::Api(error)) if error.code == Code::VersionSkew.name() => {
-                Ok(Self::new(definition::read_current(context, &[Key::new(Kind::SITE, "")])?, Vec::new(), Vec::new()))
-            }
+            Err(CliError::Api(error)) if error.code == Code::VersionSkew.name() => Ok(Self::new(
+                definition::read_current(context, &[DefinitionId::new(DefinitionKind::SITE, "")])?,
+                Vec::new(),
+                Vec::new(),
+            )),
             active => active,
         }
     }
 
-    fn new(current: CurrentDefinitions, on_trial: Vec<Key>, mut notes: Vec<String>) -> Self {
+    fn new(current: CurrentDefinitions, on_trial: Vec<DefinitionId>, mut notes: Vec<String>) -> Self {
         let mut definitions = DefinitionSet::new();
         for found in current.all() {
             match Definition::parse(&found.key, &found.text) {
@@ -129,24 +131,26 @@ impl ActiveDefinitions {
     }
 
     /// Whether a key names a member, whose subnets and labels no file can change or remove.
-    pub(super) fn is_member(&self, key: &Key) -> bool {
-        key.kind == Kind::HOST && self.definitions.contains_key(key) && self.current.base(key) == BaseVersion::Absent
+    pub(super) fn is_member(&self, key: &DefinitionId) -> bool {
+        key.kind == DefinitionKind::HOST
+            && self.definitions.contains_key(key)
+            && self.current.base(key) == BaseVersion::Absent
     }
 
-    fn change(&self, key: &Key, desired: &Definition) -> DefinitionChange {
+    fn change(&self, key: &DefinitionId, desired: &Definition) -> DefinitionChange {
         // The daemon compares the kinds of sites by their texts, in which an export may have rounded a number.
         let is_same = key.kind.is_http() && self.definitions.get(key).is_some_and(|old| old.is_same(desired, key));
         let text = self.current.text(key).filter(|_| is_same).map_or_else(|| desired.to_text(), str::to_owned);
         self.current.change(key, Some(text))
     }
 
-    fn missing_from<'a>(&'a self, file: &'a ClusterFile) -> impl Iterator<Item = &'a Key> {
+    fn missing_from<'a>(&'a self, file: &'a ClusterFile) -> impl Iterator<Item = &'a DefinitionId> {
         self.definitions.keys().filter(|key| !file.has(key) && !self.is_member(key))
     }
 }
 
 impl PruneScope {
-    fn includes(&self, key: &Key) -> bool {
+    fn includes(&self, key: &DefinitionId) -> bool {
         match self {
             Self::All => true,
             Self::Kinds(kinds) => kinds.contains(&key.kind),
@@ -191,7 +195,7 @@ impl FileSubmission {
             PruneScope::Kinds(kinds) => Some(kinds.clone()),
         };
 
-        let named: BTreeSet<&Key> = changes.changes.iter().map(|change| &change.key).collect();
+        let named: BTreeSet<&DefinitionId> = changes.changes.iter().map(|change| &change.key).collect();
         let seen = current.all().map(|found| &found.key).filter(|key| self.pruned.includes(key));
         let kept = seen.filter(|key| !named.contains(key)).cloned().collect();
         if current.daemon == DaemonRelease::WithVersions
@@ -222,7 +226,8 @@ impl FileSubmission {
         }
         report.notes.extend(unrecorded_members(&active, &file));
 
-        let effect = |key: &Key| (key.clone(), DefinitionEffect::on(key, &active.definitions, &file.definitions));
+        let effect =
+            |key: &DefinitionId| (key.clone(), DefinitionEffect::on(key, &active.definitions, &file.definitions));
         Ok(SubmitOutcome::Accepted(Box::new(AcceptedFile {
             effects: report.changed.iter().map(effect).collect(),
             kept: active.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
@@ -259,7 +264,7 @@ impl FileSubmission {
 
 /// Returns the note for a file that records some hosts, but not all members.
 fn unrecorded_members(active: &ActiveDefinitions, file: &ClusterFile) -> Option<String> {
-    file.definitions.keys().find(|key| key.kind == Kind::HOST)?;
+    file.definitions.keys().find(|key| key.kind == DefinitionKind::HOST)?;
     let members = active.definitions.keys().filter(|key| active.is_member(key) && !file.has(key));
 
     let names = first_names(members.map(|key| &key.name));

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::{ApiError, BaseVersion, DefinitionChange, DefinitionInfo};
 use overlay_control::codes::Code;
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Some of the active definitions.
 pub(crate) struct CurrentDefinitions {
     pub(crate) daemon: DaemonRelease,
-    definitions: BTreeMap<Key, DefinitionInfo>,
+    definitions: BTreeMap<DefinitionId, DefinitionInfo>,
 }
 
 /// The release of the daemon, as far as it matters here.
@@ -30,25 +30,25 @@ impl CurrentDefinitions {
         self.definitions.values()
     }
 
-    pub(crate) fn base(&self, key: &Key) -> BaseVersion {
+    pub(crate) fn base(&self, key: &DefinitionId) -> BaseVersion {
         self.definitions.get(key).map_or(BaseVersion::Absent, |definition| definition.base)
     }
 
-    pub(crate) fn text(&self, key: &Key) -> Option<&str> {
+    pub(crate) fn text(&self, key: &DefinitionId) -> Option<&str> {
         self.definitions.get(key).map(|definition| definition.text.as_str())
     }
 
-    pub(crate) fn parse<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, ApiError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self, key: &DefinitionId) -> Result<Option<T>, ApiError> {
         self.text(key).map(|text| from_json(key, text)).transpose()
     }
 
     /// Returns the change to a new text, or the removal for `None`. It names the version that was read.
-    pub(crate) fn change(&self, key: &Key, text: Option<String>) -> DefinitionChange {
+    pub(crate) fn change(&self, key: &DefinitionId, text: Option<String>) -> DefinitionChange {
         DefinitionChange { key: key.clone(), base: self.base(key), text }
     }
 }
 
-fn from_json<T: DeserializeOwned>(key: &Key, text: &str) -> Result<T, ApiError> {
+fn from_json<T: DeserializeOwned>(key: &DefinitionId, text: &str) -> Result<T, ApiError> {
     serde_json::from_str(text).map_err(|error| {
         let next = "use the newest overlayctl of the cluster, or replace the definition with `add`";
         ApiError::new(Code::Invalid, format!("cannot read {key}"), error.to_string(), next)

@@ -11,7 +11,7 @@ use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_definitions::older::requests;
 use overlay_definitions::{Definition, DefinitionSet};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::current::{CurrentDefinitions, DaemonRelease, to_json};
 use crate::command::Context;
@@ -32,7 +32,7 @@ pub(crate) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> R
 }
 
 /// Reads the definitions of sites and the mesh, or only one. Every daemon that has them knows this request.
-pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result<DefinitionSet, CliError> {
+pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&DefinitionId>) -> Result<DefinitionSet, CliError> {
     let mut definitions = DefinitionSet::new();
     for (key, text) in requests::texts(context.call(call::site::Read { only: only.and_then(requests::entry_key) })?) {
         let definition = Definition::parse(&key, &text).map_err(|fault| super::usage(key.kind, fault))?;
@@ -42,10 +42,10 @@ pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result
 }
 
 /// Reads at least these definitions. Egress rules are left out, because no command edits one.
-pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDefinitions, CliError> {
+pub(super) fn read(context: &mut Context<'_>, keys: &[DefinitionId]) -> Result<CurrentDefinitions, CliError> {
     let mut definitions = Vec::new();
     let mut found = |kind, name: &str, text| {
-        definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: BaseVersion::Any })
+        definitions.push(DefinitionInfo { key: DefinitionId::new(kind, name), text, base: BaseVersion::Any })
     };
 
     if keys.iter().any(|key| key.kind.is_http()) {
@@ -55,13 +55,13 @@ pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDef
         }
     }
 
-    for key in keys.iter().filter(|key| key.kind == Kind::SERVICE) {
+    for key in keys.iter().filter(|key| key.kind == DefinitionKind::SERVICE) {
         let Some(service) = super::find_service(context, &key.name)? else { continue };
         if service.defined_by.is_some() {
-            found(Kind::SERVICE, &key.name, to_json(&service.definition));
+            found(DefinitionKind::SERVICE, &key.name, to_json(&service.definition));
         }
         if let Some(public) = &service.public {
-            found(Kind::PUBLIC_ADDRESS, &key.name, to_json(public));
+            found(DefinitionKind::PUBLIC_ADDRESS, &key.name, to_json(public));
         }
     }
     Ok(CurrentDefinitions::new(DaemonRelease::Older, definitions))
@@ -98,11 +98,11 @@ pub(super) fn write(
     Ok(report)
 }
 
-fn requests_to_restore(before: &CurrentDefinitions, changed: &[Key]) -> Result<Vec<Request>, ApiError> {
-    let mut keys: BTreeSet<Key> = changed.iter().cloned().collect();
+fn requests_to_restore(before: &CurrentDefinitions, changed: &[DefinitionId]) -> Result<Vec<Request>, ApiError> {
+    let mut keys: BTreeSet<DefinitionId> = changed.iter().cloned().collect();
     // Removing a service removes its public address too.
-    for service in changed.iter().filter(|key| key.kind == Kind::SERVICE && before.text(key).is_none()) {
-        let public = Key::new(Kind::PUBLIC_ADDRESS, &service.name);
+    for service in changed.iter().filter(|key| key.kind == DefinitionKind::SERVICE && before.text(key).is_none()) {
+        let public = DefinitionId::new(DefinitionKind::PUBLIC_ADDRESS, &service.name);
         if before.text(&public).is_some() {
             keys.insert(public);
         }

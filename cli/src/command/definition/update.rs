@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, call};
 use overlay_control::codes::Code;
-use overlay_wire::definition::{Key, TrialId};
+use overlay_wire::definition::{DefinitionId, TrialId};
 
 use super::current::{CurrentDefinitions, DaemonRelease};
 use super::older_releases;
@@ -19,14 +19,14 @@ pub(crate) struct UpdateOutcome {
     /// The changes that it asked for.
     pub(crate) requested: Vec<DefinitionChange>,
     /// The definitions that have changed.
-    pub(crate) changed: Vec<Key>,
+    pub(crate) changed: Vec<DefinitionId>,
     /// The daemon's notes, such as the hosts that it did not reach.
     pub(crate) notes: Vec<String>,
 }
 
 impl UpdateOutcome {
     /// Returns the new text that was asked for, if any.
-    pub(crate) fn requested_text(&self, key: &Key) -> Option<&str> {
+    pub(crate) fn requested_text(&self, key: &DefinitionId) -> Option<&str> {
         self.requested.iter().find(|change| change.key == *key)?.text.as_deref()
     }
 
@@ -45,7 +45,7 @@ impl UpdateOutcome {
 /// `edit` runs once for each attempt, so it must neither read files nor print.
 pub(crate) fn update(
     context: &mut Context<'_>,
-    keys: &[Key],
+    keys: &[DefinitionId],
     trial: Option<Duration>,
     edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Vec<DefinitionChange>, CliError>,
 ) -> Result<UpdateOutcome, CliError> {
@@ -63,7 +63,7 @@ pub(crate) fn update(
 }
 
 /// Reads the definitions with these keys.
-pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDefinitions, CliError> {
+pub(crate) fn read_current(context: &mut Context<'_>, keys: &[DefinitionId]) -> Result<CurrentDefinitions, CliError> {
     match older_releases::call_if_known(context, call::definition::Read { only: Some(keys.to_vec()) })? {
         Some(list) => Ok(CurrentDefinitions::new(DaemonRelease::WithVersions, list.definitions)),
         None => older_releases::read(context, keys),

@@ -1,14 +1,14 @@
 //! Warns of the settings of a service that the mesh breaks or ignores.
 
 use overlay_routes::mesh::ServiceRules;
-use overlay_wire::service::{Algorithm, Definition, PortProtocol, ServiceMode, ServicePort};
+use overlay_wire::service::{BalancingAlgorithm, PortProtocol, ServiceDefinition, ServiceMode, ServicePort};
 
 use crate::units;
 
 /// The warnings for a service in the mesh. `instance_ports` count if the definition has no ports.
 pub(super) fn all(
     name: &str,
-    definition: &Definition,
+    definition: &ServiceDefinition,
     instance_ports: &[ServicePort],
     rules: &ServiceRules,
 ) -> Vec<String> {
@@ -30,7 +30,7 @@ pub(super) fn all(
         ));
     }
 
-    if definition.lb != Algorithm::default() {
+    if definition.lb != BalancingAlgorithm::default() {
         let lb = definition.lb;
         warnings.push(format!("warning: --lb {lb} does not apply to requests for {name}; the mesh balances by load"));
     }

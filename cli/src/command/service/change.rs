@@ -2,8 +2,8 @@
 
 use overlay_control::api::{ApiError, DefinitionChange, Done, call};
 use overlay_control::codes::Code;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::service::{Definition, ServiceMode};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::service::{ServiceDefinition, ServiceMode};
 
 use crate::args::ServiceArgs;
 use crate::command::Context;
@@ -54,21 +54,21 @@ pub(super) fn remove(context: &mut Context<'_>, name: &str) -> CliResult {
 
 /// The keys of the definitions that make up a service.
 struct ServiceKeys {
-    rules: Key,
-    service: Key,
-    public: Key,
+    rules: DefinitionId,
+    service: DefinitionId,
+    public: DefinitionId,
 }
 
 impl ServiceKeys {
     fn of(name: &str) -> Self {
         Self {
-            rules: Key::new(Kind::SERVICE_RULES, name),
-            service: Key::new(Kind::SERVICE, name),
-            public: Key::new(Kind::PUBLIC_ADDRESS, name),
+            rules: DefinitionId::new(DefinitionKind::SERVICE_RULES, name),
+            service: DefinitionId::new(DefinitionKind::SERVICE, name),
+            public: DefinitionId::new(DefinitionKind::PUBLIC_ADDRESS, name),
         }
     }
 
-    fn all(&self) -> Vec<Key> {
+    fn all(&self) -> Vec<DefinitionId> {
         vec![self.rules.clone(), self.service.clone(), self.public.clone()]
     }
 }
@@ -150,7 +150,7 @@ impl ServiceEdit<'_> {
         &self,
         context: &mut Context<'_>,
         current: &CurrentDefinitions,
-    ) -> Result<Definition, CliError> {
+    ) -> Result<ServiceDefinition, CliError> {
         if let Some(definition) = current.parse(&self.keys.service)? {
             return Ok(definition);
         }
@@ -161,7 +161,7 @@ impl ServiceEdit<'_> {
 
     fn print(&self, context: &mut Context<'_>, updated: &UpdateOutcome) -> CliResult {
         let name = &self.args.name;
-        let written: Option<Definition> =
+        let written: Option<ServiceDefinition> =
             updated.requested_text(&self.keys.service).and_then(|text| serde_json::from_str(text).ok());
         // The change is active, so a failed lookup must not fail the command.
         let service = definition::find_service(context, name).unwrap_or_default();
@@ -212,7 +212,7 @@ impl ServiceEdit<'_> {
     }
 }
 
-fn with_options(mut definition: Definition, args: &ServiceArgs) -> Definition {
+fn with_options(mut definition: ServiceDefinition, args: &ServiceArgs) -> ServiceDefinition {
     if !args.ports.is_empty() {
         definition.ports.clone_from(&args.ports);
     }

@@ -8,7 +8,7 @@ use overlay_control::codes::Code;
 use overlay_definitions::definition::{Definition, key_named};
 use overlay_routes::site::KeyTable;
 use overlay_routing::membership::{Token, TokenError};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::json;
 
 use super::sites::DelegatedDomain;
@@ -59,7 +59,7 @@ fn domain_name(text: &str) -> Result<String, ApiError> {
         ApiError::new(Code::Invalid, format!("`{text}` is not a domain"), why, next)
     };
 
-    let name = key_named(Kind::DELEGATION, text).map_err(|fault| refusal(&fault.why))?.name;
+    let name = key_named(DefinitionKind::DELEGATION, text).map_err(|fault| refusal(&fault.why))?.name;
     if name.contains('*') || name.parse::<IpAddr>().is_ok() {
         return Err(refusal("it is a wildcard or an address"));
     }
@@ -81,8 +81,8 @@ fn acme_settings(args: &SetupArgs) -> Result<KeyTable, ApiError> {
 
     let sample = KeyTable::from_iter([("hosts".to_owned(), json!(["sample"])), ("acme".to_owned(), json!(settings))]);
     Definition::Proxy(sample)
-        .check(&Key::new(Kind::PROXY, "sample"))
-        .map_err(|fault| definition::usage(Kind::PROXY, fault))?;
+        .check(&DefinitionId::new(DefinitionKind::PROXY, "sample"))
+        .map_err(|fault| definition::usage(DefinitionKind::PROXY, fault))?;
     Ok(settings)
 }
 

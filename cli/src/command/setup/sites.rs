@@ -13,7 +13,7 @@ use overlay_control::api::{ApiError, Done, Status, call};
 use overlay_control::codes::Code;
 use overlay_definitions::Definition;
 use overlay_routes::site::{self, KeyTable};
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 
 use self::changes::SiteChanges;
 pub(super) use self::changes::{DelegatedDomain, SitesSurvey, WEB_PORTS};
@@ -81,7 +81,7 @@ fn current(context: &mut Context<'_>) -> Result<SitesSurvey, CliError> {
     SitesSurvey::read(context, &status)
 }
 
-fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, KeyTable>, CliError> {
+fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<DefinitionId, KeyTable>, CliError> {
     let all = definition::read_http(context, None)?.into_iter();
     let own_kinds = all.filter_map(|(key, definition)| match definition {
         Definition::Proxy(table) | Definition::Delegation(table) => Some((key, table)),
@@ -96,7 +96,7 @@ fn write(context: &mut Context<'_>, sites: SitesSurvey, changes: &SiteChanges) -
     record.written.extend(changes.edits.iter().map(|edit| (edit.key.clone(), edit.table.clone())));
     record.save()?;
 
-    let keys: Vec<Key> = changes.edits.iter().map(|edit| edit.key.clone()).collect();
+    let keys: Vec<DefinitionId> = changes.edits.iter().map(|edit| edit.key.clone()).collect();
     let updated = definition::update(context, &keys, None, |_, current| {
         for key in &keys {
             if current.parse::<KeyTable>(key)?.as_ref() != definitions.get(key) {

@@ -4,7 +4,7 @@ use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::Definition;
 use overlay_routes::site::KeyTable as Keys;
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use serde_json::json;
 
 use crate::args::{RemoveArgs, SharedSettingsArgs, SharedSettingsCommand};
@@ -18,7 +18,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: SharedSettingsCommand) -> Cli
         SharedSettingsCommand::Add(args) => define(context, EditBase::Empty, &args),
         SharedSettingsCommand::Set(args) => define(context, EditBase::Active, &args),
         SharedSettingsCommand::Rm(RemoveArgs { name, trial }) => {
-            definition::remove(context, Kind::SETTINGS, &name, &trial)
+            definition::remove(context, DefinitionKind::SETTINGS, &name, &trial)
         }
         SharedSettingsCommand::List => list(context).map(|()| exit::OK),
         SharedSettingsCommand::Show { name } => show(context, &name).map(|()| exit::OK),
@@ -26,8 +26,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: SharedSettingsCommand) -> Cli
 }
 
 fn define(context: &mut Context<'_>, start: EditBase, args: &SharedSettingsArgs) -> CliResult {
-    let key = definition::key(Kind::SETTINGS, &args.name)?;
-    let settings = KeyEdits::parse(Kind::SETTINGS, &args.settings.set, &args.settings.unset)?;
+    let key = definition::key(DefinitionKind::SETTINGS, &args.name)?;
+    let settings = KeyEdits::parse(DefinitionKind::SETTINGS, &args.settings.set, &args.settings.unset)?;
 
     definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
@@ -55,7 +55,7 @@ fn list(context: &mut Context<'_>) -> Result<(), CliError> {
 }
 
 fn show(context: &mut Context<'_>, name: &str) -> Result<(), CliError> {
-    let draft = DefinitionDraft::find(context, Kind::SETTINGS, name)?.ok_or_else(|| undefined(name))?;
+    let draft = DefinitionDraft::find(context, DefinitionKind::SETTINGS, name)?.ok_or_else(|| undefined(name))?;
     if context.output.json {
         return context.output.object("site-settings", &json!({ "name": name, "definition": draft.table }));
     }

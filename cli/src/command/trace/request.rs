@@ -18,7 +18,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{CertificateSource, PlainHttp};
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 use super::arrival::{self, ClientConnection};
 use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
@@ -264,15 +264,15 @@ fn through_site(
 }
 
 fn read_settings(context: &mut Context<'_>, proxy: &ProxyInfo) -> Option<ProxyDefinition> {
-    ProxyDefinition::parse(&read_text(context, Kind::PROXY, &proxy.name)?).ok()
+    ProxyDefinition::parse(&read_text(context, DefinitionKind::PROXY, &proxy.name)?).ok()
 }
 
 fn is_shared(context: &mut Context<'_>, delegation: &str) -> bool {
-    let text = read_text(context, Kind::DELEGATION, delegation);
+    let text = read_text(context, DefinitionKind::DELEGATION, delegation);
     text.is_some_and(|text| BaseDefinition::of_delegation(&text).is_ok_and(|base| base.is_shared))
 }
 
-fn read_text(context: &mut Context<'_>, kind: Kind, name: &str) -> Option<String> {
+fn read_text(context: &mut Context<'_>, kind: DefinitionKind, name: &str) -> Option<String> {
     let definition = crate::command::definition::DefinitionDraft::find(context, kind, name).ok()??;
     Some(overlay_routes::site::text(definition.table))
 }

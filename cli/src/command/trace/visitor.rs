@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_control::api::{DeviceInfo, ProxyHost, RefusedDevice, SiteDetail, Status, TraceOutcome, call};
 use overlay_routes::{Reason, Rule, Site};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 
 use super::tracer::RequestTracer;
 use crate::command::Context;
@@ -101,7 +101,8 @@ pub(super) fn check_list(
 
     let devices = context.call(call::device::List).map(|list| list.devices).unwrap_or_default();
     let device = devices.iter().find(|device| !is_forwarded && device.definition.addresses.contains(&client));
-    let is_in_range = list.iter().flat_map(|text| text.parse::<Visitor>()).any(|visitor| visitor.has_address(client));
+    let is_in_range =
+        list.iter().flat_map(|text| text.parse::<VisitorEntry>()).any(|visitor| visitor.has_address(client));
     let name = device.map_or(client.to_string(), |device| format!("device:{}", device.name));
     if !is_forwarded && site.listed.contains(&client) || device.is_none() && is_in_range {
         tracer.pass("visitors", format!("{name} is on the list: {}", list.join(", ")));

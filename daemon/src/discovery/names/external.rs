@@ -9,7 +9,7 @@ use overlay_dataplane::policy::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED}
 use overlay_services::{
     DnsQuestion, DnsTransport, QueryClient, QueryOutcome, answer_from_other_networks, failure, question, relayed_for,
 };
-use overlay_wire::dns_relay::{Handling, PlainQuery};
+use overlay_wire::dns_relay::{DnsRelayAction, PlainQuery};
 
 use super::forward::{self, ClientTransport, DnsForwarder, ForwardError, NXDOMAIN, REFUSED, SERVFAIL, has_records};
 use super::{LookupEvent, NameParts};
@@ -42,11 +42,11 @@ impl<'a> ExternalQuery<'a> {
     }
 
     /// A response with only a code, which the plugin handles as it is told.
-    pub(super) fn failure(&self, code: u8, handling: Handling) -> Option<Vec<u8>> {
+    pub(super) fn failure(&self, code: u8, handling: DnsRelayAction) -> Option<Vec<u8>> {
         failure(self.bytes, code).map(|response| self.marked(response, handling))
     }
 
-    fn marked(&self, mut response: Vec<u8>, handling: Handling) -> Vec<u8> {
+    fn marked(&self, mut response: Vec<u8>, handling: DnsRelayAction) -> Vec<u8> {
         if self.is_relayed {
             handling.emit(&mut response);
         }
@@ -100,18 +100,21 @@ impl ExternalResolver {
         let is_for_addresses = ADDRESS_TYPES.contains(&question.record_type());
         let mut noted = LookupEvent { client: *client, name, alias, is_for_addresses, refused_by: None };
         match verdict {
-            QueryVerdict::Undecided => query.failure(SERVFAIL, Handling::Repeat),
+            QueryVerdict::Undecided => query.failure(SERVFAIL, DnsRelayAction::Repeat),
             QueryVerdict::Refuse(place) => {
                 counters.refused.fetch_add(1, Relaxed);
                 noted.refused_by = Some(refusal_text(&shared.snapshot.load().tables.policy, place));
                 self.parts.lookups.note(noted);
                 // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.
-                query.failure(NXDOMAIN, if question.is_bare() { Handling::AskForNeighbour } else { Handling::PassOn })
+                query.failure(
+                    NXDOMAIN,
+                    if question.is_bare() { DnsRelayAction::AskForNeighbour } else { DnsRelayAction::PassOn },
+                )
             }
-            QueryVerdict::LeaveToEngine => query.failure(REFUSED, Handling::AskEngine),
+            QueryVerdict::LeaveToEngine => query.failure(REFUSED, DnsRelayAction::AskEngine),
             QueryVerdict::Forward if !may_forward => {
                 counters.refused.fetch_add(1, Relaxed);
-                query.failure(REFUSED, Handling::AskEngine)
+                query.failure(REFUSED, DnsRelayAction::AskEngine)
             }
             QueryVerdict::Forward => self.forward(query, &addresses, noted).await,
         }
@@ -128,8 +131,8 @@ impl ExternalResolver {
         // Resolvers try again soon after SERVFAIL, but late or never after REFUSED.
         let response = match forward::ask(&self.forwarder, &query.question, bytes, query.client, transport).await {
             Ok(response) => response,
-            Err(ForwardError::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
-            Err(ForwardError::Timeout) => return query.failure(SERVFAIL, Handling::PassOn),
+            Err(ForwardError::OverLimit) => return query.failure(SERVFAIL, DnsRelayAction::Repeat),
+            Err(ForwardError::Timeout) => return query.failure(SERVFAIL, DnsRelayAction::PassOn),
         };
 
         let learned = &self.parts.internal_clients.shared().learned;
@@ -140,7 +143,7 @@ impl ExternalResolver {
         if has_records(&response) && !addresses.is_empty() {
             self.note_answered(noted);
         }
-        Some(query.marked(response, Handling::PassOn))
+        Some(query.marked(response, DnsRelayAction::PassOn))
     }
 
     /// Learns from an answer of Docker's resolver, which must open nothing.

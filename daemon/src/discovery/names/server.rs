@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use overlay_services::{DnsTransport, QueryClient, QueryOutcome, answer, relayed_for};
-use overlay_wire::dns_relay::{Handling, parse_report};
+use overlay_wire::dns_relay::{DnsRelayAction, parse_report};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -129,7 +129,7 @@ impl DnsServerState {
                     && relayed_for(&self.parts.zone.load(), query, client)
                         .is_some_and(|it| self.external.is_confined(it))
                 {
-                    Handling::PassOn.emit(&mut bytes);
+                    DnsRelayAction::PassOn.emit(&mut bytes);
                 }
                 QueryAction::Reply(bytes)
             }
@@ -167,7 +167,7 @@ impl DnsServerState {
             let is_judged =
                 || self.parts.internal_clients.shared().snapshot.load().tables.policy.judges_queries_of(parsed.client);
             if parsed.is_relayed && !is_judged() {
-                return parsed.failure(SERVFAIL, Handling::Repeat);
+                return parsed.failure(SERVFAIL, DnsRelayAction::Repeat);
             }
             // A container's query may be for a short name that has not arrived yet. Only a name that the outside knows does not wait.
             if let QueryAction::External = disposition {

@@ -57,7 +57,7 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use overlay_wire::service::{Probe, Span};
+    use overlay_wire::service::{CheckProbe, TimeSpan};
     use tokio::sync::watch;
 
     use super::*;
@@ -71,7 +71,7 @@ mod tests {
     fn running(count: usize, share: Option<u64>) -> usize {
         let (_registry, cancellation) = watch::channel(());
         let (check, instance, service) = Default::default();
-        let probe = Probe::Ttl(Span::from_secs(60));
+        let probe = CheckProbe::Ttl(TimeSpan::from_secs(60));
         let due = DueCheck { check, instance, share, cancellation, service, probe, timeout: Duration::ZERO };
         let (queue, started) = (CheckQueue::new(), Cell::new(0));
         let mut runs: Vec<_> = (0..count).map(|_| Box::pin(queue.run(&due, never_ending(&started)))).collect();

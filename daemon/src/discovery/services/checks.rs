@@ -8,7 +8,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::{FlowTuple, PacketTables, direct};
 use overlay_wire::packet::protocol;
-use overlay_wire::service::{Health, Probe};
+use overlay_wire::service::{CheckProbe, Health};
 use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 
@@ -100,7 +100,7 @@ async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut
 }
 
 /// The rule that would let this host probe one of its own containers, if the policy refuses that.
-fn missing_rule(tables: &PacketTables, probe: &Probe, service: &str) -> Option<String> {
+fn missing_rule(tables: &PacketTables, probe: &CheckProbe, service: &str) -> Option<String> {
     let to = probe::target(probe)?;
     let src = tables.local.host.iter().copied().find(|own| own.is_ipv4() == to.is_ipv4())?;
     let (dst, dst_port) = (to.ip(), to.port());
@@ -179,7 +179,7 @@ mod tests {
             let policy = CompiledPolicy::compile(&policy.parse().unwrap(), &Names);
             missing_rule(
                 &PacketTables { policy, local, ..PacketTables::default() },
-                &Probe::Http(url.to_owned()),
+                &CheckProbe::Http(url.to_owned()),
                 "web",
             )
         };

@@ -8,7 +8,7 @@ use http_body_util::BodyExt as _;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use overlay_services::health::MAX_OUTPUT_BYTES;
-use overlay_wire::service::{Health, Probe};
+use overlay_wire::service::{CheckProbe, Health};
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The text around the URL and the status in the output of an HTTP check.
@@ -17,11 +17,11 @@ const BEFORE_BODY: &str = " Output: ";
 
 /// Runs a probe, and returns the health and the output to show. With the daemon's mark, it reaches a container of this host directly,
 /// also at a port under rules about requests.
-pub(super) async fn run(probe: &Probe, timeout: Duration, mark: Option<u32>) -> (Health, String) {
+pub(super) async fn run(probe: &CheckProbe, timeout: Duration, mark: Option<u32>) -> (Health, String) {
     let outcome = match probe {
-        Probe::Tcp(address) => tokio::time::timeout(timeout, connect(*address, mark)).await,
-        Probe::Http(url) => tokio::time::timeout(timeout, get(url, mark)).await,
-        Probe::Ttl(_) => return (Health::Critical, "waiting for a TTL update".to_owned()),
+        CheckProbe::Tcp(address) => tokio::time::timeout(timeout, connect(*address, mark)).await,
+        CheckProbe::Http(url) => tokio::time::timeout(timeout, get(url, mark)).await,
+        CheckProbe::Ttl(_) => return (Health::Critical, "waiting for a TTL update".to_owned()),
     };
     match outcome {
         Ok(Ok(found)) => found,
@@ -38,15 +38,15 @@ pub(super) fn summary(output: &str) -> &str {
 }
 
 /// The address that a probe connects to; `None` for host names and TTL checks.
-pub(super) fn target(probe: &Probe) -> Option<SocketAddr> {
+pub(super) fn target(probe: &CheckProbe) -> Option<SocketAddr> {
     match probe {
-        Probe::Tcp(address) => Some(*address),
-        Probe::Http(url) => {
+        CheckProbe::Tcp(address) => Some(*address),
+        CheckProbe::Http(url) => {
             let url: hyper::Uri = url.parse().ok()?;
             let ip = url.host()?.trim_matches(['[', ']']).parse().ok()?;
             Some(SocketAddr::new(ip, url.port_u16().unwrap_or(80)))
         }
-        Probe::Ttl(_) => None,
+        CheckProbe::Ttl(_) => None,
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
 
     async fn ask(answer: &[u8]) -> (Health, String) {
         let address = server(answer.to_vec()).await;
-        run(&Probe::Http(format!("http://{address}/healthz")), Duration::from_millis(500), None).await
+        run(&CheckProbe::Http(format!("http://{address}/healthz")), Duration::from_millis(500), None).await
     }
 
     #[tokio::test]
@@ -162,7 +162,8 @@ mod tests {
             }
         });
         for _ in 0..20 {
-            let (health, output) = run(&Probe::Http(format!("http://{address}/")), Duration::from_secs(5), None).await;
+            let (health, output) =
+                run(&CheckProbe::Http(format!("http://{address}/")), Duration::from_secs(5), None).await;
             assert!(health == Health::Passing && output.ends_with("fine"), "{output}");
         }
     }
@@ -170,8 +171,8 @@ mod tests {
     #[tokio::test]
     async fn connect_is_enough_for_tcp_and_a_closed_port_is_critical() {
         let address = server(Vec::new()).await;
-        assert_eq!(run(&Probe::Tcp(address), Duration::from_secs(1), None).await.0, Health::Passing);
+        assert_eq!(run(&CheckProbe::Tcp(address), Duration::from_secs(1), None).await.0, Health::Passing);
         let closed = TcpListener::bind("127.0.0.1:0").await.and_then(|listener| listener.local_addr()).expect("a port");
-        assert_eq!(run(&Probe::Tcp(closed), Duration::from_secs(1), None).await.0, Health::Critical);
+        assert_eq!(run(&CheckProbe::Tcp(closed), Duration::from_secs(1), None).await.0, Health::Critical);
     }
 }

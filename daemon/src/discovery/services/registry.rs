@@ -22,7 +22,7 @@ use overlay_services::Catalogue;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::HealthChange;
 use overlay_wire::gossip::services::{TimedDefinition, next_definition_time};
-use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, SpecError};
+use overlay_wire::service::{CheckProbe, CheckSpec, Health, Instance, Registration, SpecError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -514,7 +514,7 @@ impl ServiceRegistry {
     ) -> Result<bool, RegistryError> {
         let mut state = self.state.lock();
         let check = by.owner_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
-        if !matches!(check.spec.probe, Probe::Ttl(_)) {
+        if !matches!(check.spec.probe, CheckProbe::Ttl(_)) {
             return Err(RegistryError::NotTtl(id.to_owned()));
         }
         let change = check.state.handle_result(health, output, Instant::now());

@@ -14,7 +14,7 @@ use overlay_routing::gossip::DownReason;
 use overlay_services::catalogue::HostPresence;
 use overlay_services::consul::{self, ConsulCheck, ConsulView, HOST_CHECK, check_of, host_check, service_of};
 use overlay_services::{Catalogue, WatchScope};
-use overlay_wire::service::{Health, Instance, Probe};
+use overlay_wire::service::{CheckProbe, Health, Instance};
 use serde_json::{Value, json};
 
 use super::super::HttpState;
@@ -149,9 +149,9 @@ impl LocalChecks {
             return check.with("maintenance", String::new(), reason);
         };
         let kind = match info.spec.probe {
-            Probe::Tcp(_) => "tcp",
-            Probe::Http(_) => "http",
-            Probe::Ttl(_) => "ttl",
+            CheckProbe::Tcp(_) => "tcp",
+            CheckProbe::Http(_) => "http",
+            CheckProbe::Ttl(_) => "ttl",
         };
         check.with(kind, info.output.clone(), info.spec.notes.clone())
     }

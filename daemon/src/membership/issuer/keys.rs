@@ -10,7 +10,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::gossip::MemberAuthority;
 use overlay_routing::membership::{CaKey, Issuer, KdfCost};
 use overlay_wire::HostId;
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 use rand_core::{OsRng, RngCore};
 use tokio::sync::mpsc;
 
@@ -98,7 +98,7 @@ impl IssuerTask {
             let pending = issuer.revoke_all(old.revoked()).map_err(|error| refused(&error))?;
             issuer.commit(pending).map_err(not_committed)?;
         }
-        let rights = Rights::ISSUER | Rights::POLICY;
+        let rights = MemberRights::ISSUER | MemberRights::POLICY;
         let pending = issuer.renew_with(&own, rights, unix_now()).map_err(|error| refused(&error))?;
         self.write(pending.state_bytes()).await?;
         let certificate = issuer.commit(pending).map_err(not_committed)?;
@@ -134,7 +134,7 @@ impl IssuerTask {
         notes
             .extend((!open.is_empty()).then(|| format!("`--finish` ends these tokens, so replace them first: {open}")));
         let view = self.gossip_view.view.load();
-        let others = view.members.iter().filter(|member| member.authority.has(Rights::ISSUER));
+        let others = view.members.iter().filter(|member| member.authority.has(MemberRights::ISSUER));
         notes.extend(others.map(|member| ended_issuer(&member.name)));
         Ok(Response::Done { changed: true, notes })
     }
@@ -173,7 +173,7 @@ impl IssuerTask {
     /// Refuses while another issuer could be signing things that this one does not hear of.
     async fn all_issuers_answer(&self) -> Result<(), ApiError> {
         let view = self.gossip_view.view.load_full();
-        let issuers = view.members.iter().filter(|member| member.authority.has(Rights::ISSUER));
+        let issuers = view.members.iter().filter(|member| member.authority.has(MemberRights::ISSUER));
         let silent = self.silent_among(issuers.map(|member| member.host).collect()).await;
         silent.first().map_or(Ok(()), |host| Err(issuer_silent(&self.gossip_view.name_of(*host, &self.peer_table))))
     }

@@ -14,7 +14,7 @@ use overlay_routing::membership::{GatewayAssignment, Issuer, SlidingWindowLimit,
 use overlay_wire::HostId;
 use overlay_wire::kubernetes::{GATEWAY_LABEL, NODE_LABEL};
 use overlay_wire::membership::certificate::MAX_LABEL_BYTES;
-use overlay_wire::membership::{Rights, SignedCertificate};
+use overlay_wire::membership::{MemberRights, SignedCertificate};
 use rand_core::{OsRng, RngCore};
 
 use super::IssuerTask;
@@ -116,7 +116,7 @@ impl IssuerTask {
     /// Ends the loan if a later issuer has taken this host's rights.
     pub(super) async fn yield_to_successor(&mut self) {
         let (Some(own), Some(held)) = (self.own_in_ledger(), self.member_state.certificate()) else { return };
-        if held.certificate.serial > own.certificate.serial && !held.certificate.rights.contains(Rights::ISSUER) {
+        if held.certificate.serial > own.certificate.serial && !held.certificate.rights.contains(MemberRights::ISSUER) {
             self.end_loan("another node has become the issuer").await;
         }
     }

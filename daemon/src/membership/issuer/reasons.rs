@@ -4,7 +4,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_director::revocation::RevocationReason;
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 
 use super::IssuerTask;
 use crate::membership::refusals::refused;
@@ -38,7 +38,7 @@ impl IssuerTask {
 
     fn is_issuer(&self, host: HostId) -> bool {
         let held = self.member_state.certificate_of(host, &self.gossip_view);
-        held.is_some_and(|held| held.certificate.rights.contains(Rights::ISSUER))
+        held.is_some_and(|held| held.certificate.rights.contains(MemberRights::ISSUER))
     }
 
     /// Checks that the proxies' remaining hosts know the reasons for revocations.

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::SecretText;
 use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{ClusterState, Issuer, IssuerError};
-use overlay_wire::membership::{CaId, Rights, SignedCertificate};
+use overlay_wire::membership::{CaId, MemberRights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
@@ -90,8 +90,8 @@ impl IssuerTask {
         Ok(authority_chunks)
     }
 
-    async fn add_rights(&mut self, host: HostId, rights: Rights) -> Result<(), ApiError> {
-        if rights.contains(Rights::ISSUER) {
+    async fn add_rights(&mut self, host: HostId, rights: MemberRights) -> Result<(), ApiError> {
+        if rights.contains(MemberRights::ISSUER) {
             self.transfers.forget(host);
         }
 
@@ -117,7 +117,7 @@ impl IssuerTask {
         }
 
         let held = self.held_by(host)?;
-        let rights = Rights::ISSUER | Rights::POLICY;
+        let rights = MemberRights::ISSUER | MemberRights::POLICY;
         let pending = self.signer()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         self.events.info("member-demoted", Some(&held.certificate.name), "it can no longer change the cluster");

@@ -13,8 +13,8 @@ use overlay_forwarder::wireguard::PublicKeyBytes;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
 
 use super::UNCHANGED;
 use crate::devices::{DeviceTask, device_of};
@@ -35,11 +35,11 @@ pub(crate) struct DeviceArea {
 }
 
 impl DeviceArea {
-    pub(super) fn plain(&self, device: &Device) -> DeviceDefinition {
+    pub(super) fn plain(&self, device: &DeviceSpec) -> DeviceDefinition {
         self.hosts(&self.settings.config.load().node.name, &self.gossip_view.view.load()).plain(device)
     }
 
-    pub(super) fn text_of(&self, device: &Device) -> String {
+    pub(super) fn text_of(&self, device: &DeviceSpec) -> String {
         serde_json::json!(self.plain(device)).to_string()
     }
 
@@ -84,8 +84,8 @@ impl DeviceArea {
 }
 
 impl DefinitionArea for DeviceArea {
-    fn kinds(&self) -> &'static [Kind] {
-        Device::KINDS
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        DeviceSpec::KINDS
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
@@ -107,19 +107,19 @@ impl DefinitionArea for DeviceArea {
         })
     }
 
-    fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async move {
             let faults = self.device_task.follow_store().await;
-            let note = |key: &Key| Some(format!("{key} cannot connect yet: {}", faults.get(&key.name)?.why));
+            let note = |key: &DefinitionId| Some(format!("{key} cannot connect yet: {}", faults.get(&key.name)?.why));
             Ok(changed.iter().filter_map(note).collect())
         })
     }
 
     fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
-        Device::parse(entry.key(), entry.text_at(now_ms)?).ok().map(|device| self.text_of(&device))
+        DeviceSpec::parse(entry.key(), entry.text_at(now_ms)?).ok().map(|device| self.text_of(&device))
     }
 
     fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
-        Device::unreadable_note(current, now_ms).into_iter().collect()
+        DeviceSpec::unreadable_note(current, now_ms).into_iter().collect()
     }
 }

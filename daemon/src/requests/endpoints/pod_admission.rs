@@ -68,7 +68,7 @@ mod tests {
     use std::time::Instant;
 
     use futures_util::FutureExt as _;
-    use overlay_wire::kubernetes::Position;
+    use overlay_wire::kubernetes::SyncPosition;
 
     use super::*;
     use crate::kubernetes::RestoredTables;
@@ -83,7 +83,7 @@ mod tests {
 
     async fn send(state: &KubernetesState, tables: &str) {
         let tables = serde_json::from_str(tables).unwrap();
-        state.receiver.lock().handle_last_piece(Position { session: 1, number: 0 }, tables).unwrap();
+        state.receiver.lock().handle_last_piece(SyncPosition { session: 1, number: 0 }, tables).unwrap();
         assert!(state.are_policies_behind());
         state.update_policies(async {}).await.unwrap();
         assert!(!state.are_policies_behind());

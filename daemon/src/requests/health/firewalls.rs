@@ -13,7 +13,7 @@ use overlay_control::api::{PROXY_NAME, PortProtocol, Problem};
 use overlay_formats::ruleset::{self, ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 
 use crate::requests::endpoints::engines::is_of_docker;
 use crate::sites::SiteState;
@@ -167,7 +167,7 @@ impl FirewallReader {
         let inner_domain = format!(".{}", self.sites.tables.borrow().domain);
         let served = plan.list.sites.iter().filter(|site| !site.is_waiting && site.proxies.contains(&listener.proxy));
         let served = served.filter(|site| {
-            let is_range = |visitor: &String| matches!(visitor.parse(), Ok(Visitor::Range(_)));
+            let is_range = |visitor: &String| matches!(visitor.parse(), Ok(VisitorEntry::Range(_)));
             !site.is_private && (site.visitors.is_empty() || site.visitors.iter().any(is_range))
         });
         let mut needed = [false; 2];

@@ -16,7 +16,7 @@ use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::PlumbingHandle;
-use overlay_wire::edge::Purpose;
+use overlay_wire::edge::EdgePurpose;
 use overlay_wire::policy::PolicySet;
 
 use crate::discovery::names::NameState;
@@ -181,7 +181,7 @@ impl MetricsPage {
 
     fn put_edge(&self, page: &mut MetricsSnapshot) {
         let report = self.edge.report.load();
-        for purpose in [Purpose::Public, Purpose::Egress] {
+        for purpose in [EdgePurpose::Public, EdgePurpose::Egress] {
             let (name, all) = (purpose.to_string(), report.addresses.iter().filter(|it| it.purpose == purpose));
             for part in LocalEdgeRole::ALL {
                 let count = all.clone().filter(|it| it.here == part).count();

@@ -100,7 +100,7 @@ fn plain(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::mesh::Side;
+    use overlay_wire::mesh::MeshSide;
 
     use super::*;
 
@@ -109,7 +109,7 @@ mod tests {
         let mut counts = SiteStats { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteStats::default() };
         counts.events.extend([("audited".into(), 2), ("retry".into(), 0)]);
         let mut page = MetricsSnapshot::default();
-        put_pair(&mut page, &MeshStats { side: Some(Side::Server), client: "shop/\"web".into(), counts });
+        put_pair(&mut page, &MeshStats { side: Some(MeshSide::Server), client: "shop/\"web".into(), counts });
         let text = page.text().unwrap();
         let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();
         let pair = r#"side="server",client="shop/?web",service="shop/api""#;

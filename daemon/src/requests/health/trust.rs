@@ -7,7 +7,7 @@ use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::membership::ca_id;
 use overlay_routing::policy::CLOCK_TOLERANCE;
 use overlay_wire::HostId;
-use overlay_wire::membership::{CaId, Rights};
+use overlay_wire::membership::{CaId, MemberRights};
 
 use crate::membership::MembershipState;
 
@@ -30,8 +30,10 @@ fn conflicting_keys(conflicts: &[CaId], member_state: &MembershipState, members:
     }
     let own = member_state.certificate();
     let certificates = members.iter().filter_map(|member| member.authority.certificate()).chain(&own);
-    let issuers: Vec<_> =
-        certificates.map(|signed| &signed.certificate).filter(|held| held.rights.contains(Rights::ISSUER)).collect();
+    let issuers: Vec<_> = certificates
+        .map(|signed| &signed.certificate)
+        .filter(|held| held.rights.contains(MemberRights::ISSUER))
+        .collect();
     let describe = |key: &CaId| {
         let owners: Vec<&String> = issuers.iter().filter(|held| held.ca == *key).map(|held| &held.name).collect();
         if owners.is_empty() { format!("{key} (on no member)") } else { format!("{key} (on {})", first_names(owners)) }

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -53,8 +53,8 @@ pub(crate) fn prefetch(director: &DirectorHandle, addresses: Vec<IpAddr>) {
 }
 
 /// Asks all nodes for the addresses that carry these labels, and waits briefly until one is known.
-pub(crate) async fn search(director: &DirectorHandle, gossip_view: &GossipView, requested: Labels) {
-    let carries = |labels: &Labels| requested.iter().all(|(key, value)| labels.get(key) == Some(value));
+pub(crate) async fn search(director: &DirectorHandle, gossip_view: &GossipView, requested: LabelSet) {
+    let carries = |labels: &LabelSet| requested.iter().all(|(key, value)| labels.get(key) == Some(value));
     let is_found = || gossip_view.view.load().identities.known().any(|(_, labels)| carries(labels));
     for _ in 0..SEARCHES {
         let asked =

@@ -14,7 +14,7 @@ use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::ForwarderState;
 use overlay_routing::address_labels::AddressLabels;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label, pod_of};
 
@@ -93,13 +93,13 @@ impl PodDirectory {
     }
 
     /// The labels of the pod that a word would name, if nothing of that name is known here.
-    pub(crate) fn unknown_pod(&self, word: &str) -> Option<Labels> {
+    pub(crate) fn unknown_pod(&self, word: &str) -> Option<LabelSet> {
         let (["pod" | "pods" | "po", namespace, name] | [namespace, name]) = word.split('/').collect::<Vec<_>>()[..]
         else {
             return None;
         };
         let pairs = [(POD_NAMESPACE_LABEL, namespace.to_owned()), (POD_NAME_LABEL, pod_name_label(name))];
-        let labels: Labels = pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let labels: LabelSet = pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         let is_unknown = self.find(word).is_err_and(|error| error.code == Code::NotFound.name());
         (is_unknown && check_labels(&labels).is_ok() && fits_record(&labels)).then_some(labels)
     }
@@ -133,9 +133,9 @@ impl PodDirectory {
 
     fn pod(&self, namespace: &str, name: &str) -> Option<NamedObject> {
         let label = pod_name_label(name);
-        let has = |labels: &Labels, key, value: &str| labels.get(key).is_some_and(|own| own == value);
+        let has = |labels: &LabelSet, key, value: &str| labels.get(key).is_some_and(|own| own == value);
         let is_it =
-            |labels: &Labels| has(labels, POD_NAME_LABEL, &label) && has(labels, POD_NAMESPACE_LABEL, namespace);
+            |labels: &LabelSet| has(labels, POD_NAME_LABEL, &label) && has(labels, POD_NAMESPACE_LABEL, namespace);
         let mut addresses: BTreeSet<_> =
             self.identities.known().filter(|(_, labels)| is_it(labels)).map(|(address, _)| address).collect();
         if addresses.is_empty() {
@@ -181,7 +181,7 @@ pub(crate) fn takes_connections(backend: &Backend) -> bool {
 #[derive(Debug)]
 pub(crate) struct NameIndex {
     directory: PodDirectory,
-    pods: HashMap<IpAddr, Arc<Labels>>,
+    pods: HashMap<IpAddr, Arc<LabelSet>>,
     /// The ports of Services and of their endpoints, with the protocol.
     ports: HashMap<(SocketAddr, u8), ServedBy>,
     /// The earliest time of the next rebuild.

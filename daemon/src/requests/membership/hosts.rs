@@ -8,9 +8,9 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::definition::HostDefinition;
 use overlay_definitions::hosts::{self, HostDefinitions};
 use overlay_definitions::proposal::{Proposal, ProposalReview};
-use overlay_definitions::{Definition, Key, Kind, older};
+use overlay_definitions::{Definition, DefinitionId, DefinitionKind, older};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 
 use super::MembershipRequests;
 use crate::membership::IssuerRequest;
@@ -31,8 +31,8 @@ impl HostArea {
 }
 
 impl DefinitionArea for HostArea {
-    fn kinds(&self) -> &'static [Kind] {
-        &[Kind::HOST]
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        &[DefinitionKind::HOST]
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
@@ -57,13 +57,15 @@ impl DefinitionArea for HostArea {
         entry.text_at(now_ms).filter(|_| !is_member).map(str::to_owned)
     }
 
-    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         let members = self.member_requests.hosts();
         let mut all = hosts::awaited(current, &members, now_ms);
         if self.older_members().is_empty() {
             all.extend(members);
         }
-        all.into_iter().map(|(name, host)| (Key::new(Kind::HOST, name), Definition::Host(host).to_text())).collect()
+        all.into_iter()
+            .map(|(name, host)| (DefinitionId::new(DefinitionKind::HOST, name), Definition::Host(host).to_text()))
+            .collect()
     }
 
     fn export_notes(&self, _current: &Definitions, _now_ms: u64) -> Vec<String> {
@@ -111,8 +113,8 @@ impl MembershipRequests {
     pub(crate) fn rights(&self) -> BTreeMap<String, Vec<String>> {
         let mut all = BTreeMap::new();
         for (_, certificate) in self.active_certificates() {
-            let rights = Rights(certificate.rights.0 & (Rights::ISSUER | Rights::POLICY).0);
-            if rights != Rights::NONE {
+            let rights = MemberRights(certificate.rights.0 & (MemberRights::ISSUER | MemberRights::POLICY).0);
+            if rights != MemberRights::NONE {
                 all.insert(certificate.name, rights.names().map(str::to_owned).collect());
             }
         }

@@ -7,7 +7,7 @@ use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::membership::{Certificate, Rights};
+use overlay_wire::membership::{Certificate, MemberRights};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
@@ -35,8 +35,10 @@ impl MembershipRequests {
 
         let name = &held.name;
         let (rights, outcome) = match promotion {
-            PromotionKind::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
-            PromotionKind::PolicyOnly => (Rights::POLICY, "has the `policy` permission"),
+            PromotionKind::Issuer => {
+                (MemberRights::ISSUER | MemberRights::POLICY, "is an issuer, and can change the cluster")
+            }
+            PromotionKind::PolicyOnly => (MemberRights::POLICY, "has the `policy` permission"),
         };
         let mut notes = vec![format!("{name} {outcome}")];
         if held.rights.contains(rights) && (promotion == PromotionKind::PolicyOnly || !self.has_other_key(host).await?)
@@ -67,14 +69,14 @@ impl MembershipRequests {
 
         let mut notes = vec![format!("{name} cannot change the cluster")];
         let mut blocks = Vec::new();
-        if held.rights.contains(Rights::ISSUER) {
+        if held.rights.contains(MemberRights::ISSUER) {
             let next = format!("start or upgrade it; if it is gone, run `overlayctl node rm {name}`");
             self.check_release(host, name, &next)?;
             blocks = self.ask_member(host, name, &MemberQuery::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
             notes.push(crate::membership::ended_issuer(name));
-        } else if !held.rights.contains(Rights::POLICY) {
+        } else if !held.rights.contains(MemberRights::POLICY) {
             return Ok(done(false, notes));
         }
         self.member_state.change_rights(|reply| RightsWork::Withdraw(host, blocks, reply)).await?;
@@ -89,7 +91,7 @@ impl MembershipRequests {
         let view = self.gossip_view.view.load();
         let others = view.members.iter().filter_map(|member| member.authority.certificate());
         let mut administrators =
-            others.chain([&own]).filter(|signed| signed.certificate.rights.contains(Rights::POLICY));
+            others.chain([&own]).filter(|signed| signed.certificate.rights.contains(MemberRights::POLICY));
         let sole = administrators.next()?;
         if administrators.next().is_some() || issuer_state::is_node(sole) {
             return None;

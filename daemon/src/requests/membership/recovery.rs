@@ -16,7 +16,7 @@ use overlay_wire::HostId;
 use overlay_wire::codec::Reader;
 use overlay_wire::gossip::body::FEATURE_RECOVERY;
 use overlay_wire::gossip::{Grant, Record};
-use overlay_wire::membership::{CaId, Rights};
+use overlay_wire::membership::{CaId, MemberRights};
 use zeroize::Zeroizing;
 
 use super::{MembershipRequests, POLL};
@@ -238,7 +238,7 @@ fn describe(member: &PastMember, plan: &RecoveryPlan) -> RecoveryHost {
         id: member.host,
         subnets: certificate.grants.iter().map(Grant::prefix).collect(),
         kept: plan.members().any(|kept| kept.host == member.host),
-        was_issuer: certificate.rights.contains(Rights::ISSUER),
+        was_issuer: certificate.rights.contains(MemberRights::ISSUER),
         admitted: member.admitted_at.map(timestamp),
         cut_off: member.cut_off_at.map(timestamp),
         too_old: member.contact.features != 0 && member.contact.features & FEATURE_RECOVERY == 0,

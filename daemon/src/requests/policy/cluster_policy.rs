@@ -20,7 +20,7 @@ use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions}
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_routing::policy::{PastPolicy, read_rules, stored};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Content, Key, Kind};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, written_text};
@@ -384,15 +384,16 @@ impl ClusterPolicyRequests {
 }
 
 impl DefinitionArea for ClusterPolicyRequests {
-    fn kinds(&self) -> &'static [Kind] {
-        &[Kind::POLICY]
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        &[DefinitionKind::POLICY]
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async move {
             let mut review = review_policy(proposal, &self.policy_state.state.load().tracker, Instant::now());
             // Rules that stay may name something that goes.
-            let removes = proposal.changes.iter().any(|(key, text)| text.is_none() && key.kind != Kind::POLICY);
+            let removes =
+                proposal.changes.iter().any(|(key, text)| text.is_none() && key.kind != DefinitionKind::POLICY);
             if review.edits.is_empty() && !removes {
                 return Ok(review);
             }
@@ -408,7 +409,7 @@ impl DefinitionArea for ClusterPolicyRequests {
         })
     }
 
-    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async move {
             let deadline = Instant::now() + SETTLE_TIME;
             while self.policy_state.state.load().tracker.status().is_none() {

@@ -6,7 +6,7 @@ use overlay_control::first_names;
 use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::gossip::body::FEATURE_MESH;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions, Selector, project};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector, project};
 
 /// Names the members whose release rejects whole connections in place of some requests.
 pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
@@ -69,9 +69,10 @@ pub(crate) fn lost_protection(before: &PolicySet, after: &PolicySet) -> Option<S
 
 /// The rules that refuse something, without the options that change nothing about that.
 fn refusals(policy: &PolicySet) -> BTreeSet<String> {
-    let refuses =
-        |rule: &&Rule| if rule.options.http.is_some() { !rule.options.audit } else { rule.action != Action::Allow };
-    let bare = |rule: &Rule| Rule {
+    let refuses = |rule: &&FilterRule| {
+        if rule.options.http.is_some() { !rule.options.audit } else { rule.action != FilterAction::Allow }
+    };
+    let bare = |rule: &FilterRule| FilterRule {
         options: RuleOptions { http: rule.options.http.clone(), ..RuleOptions::default() },
         ..rule.clone()
     };

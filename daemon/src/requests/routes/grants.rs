@@ -17,7 +17,7 @@ use overlay_routing::membership::{GrantRefusal, GrantTable, TakenRanges, grants_
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimRefusal, RouteClaim};
 use overlay_wire::gossip::body::FEATURE_SHARING;
-use overlay_wire::membership::{Certificate, GrantAction, Regrant, Rights};
+use overlay_wire::membership::{Certificate, GrantAction, MemberRights, RegrantRequest};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -105,7 +105,7 @@ impl MembershipRequests {
     /// Whether this host is an issuer or reaches one.
     pub(crate) fn reaches_issuer(&self) -> bool {
         let is_running_issuer =
-            |member: &MemberView| member.authority.has(Rights::ISSUER) && member.state.is_reachable();
+            |member: &MemberView| member.authority.has(MemberRights::ISSUER) && member.state.is_reachable();
         self.member_state.issuer.load().is_some() || self.gossip_view.view.load().members.iter().any(is_running_issuer)
     }
 
@@ -128,7 +128,7 @@ impl MembershipRequests {
                 self.check_gateways(prefix, &others.chain([member]).collect::<Vec<_>>())?;
             }
             if attempt < ATTEMPTS.0 {
-                self.request(Regrant { member, serial: held.serial, prefix, action }, attempt).await?;
+                self.request(RegrantRequest { member, serial: held.serial, prefix, action }, attempt).await?;
             }
         }
         Err(ApiError::new(
@@ -210,7 +210,7 @@ impl MembershipRequests {
 
     fn may_grant(&self) -> Result<(), ApiError> {
         match self.member_state.certificate() {
-            Some(own) if own.certificate.rights.contains(Rights::POLICY) => Ok(()),
+            Some(own) if own.certificate.rights.contains(MemberRights::POLICY) => Ok(()),
             Some(_) => Err(ApiError::new(
                 Code::Permission,
                 "this host may not change grants",
@@ -235,7 +235,7 @@ impl MembershipRequests {
     }
 
     /// Asks one issuer, and gives it time to answer.
-    async fn request(&self, request: Regrant, attempt: usize) -> Result<(), ApiError> {
+    async fn request(&self, request: RegrantRequest, attempt: usize) -> Result<(), ApiError> {
         if self.member_state.issuer.load().is_some() {
             return self.ask_issuer(IssuerRequest::Regrant(self.host_info.id, request)).await.map(drop);
         }

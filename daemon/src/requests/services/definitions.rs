@@ -8,8 +8,8 @@ use overlay_control::{ApiError, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::service::Definition;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::service::ServiceDefinition;
 
 use super::edge::EdgeRequests;
 use crate::discovery::services::ServiceState;
@@ -29,9 +29,9 @@ pub(crate) struct ServiceDefinitions {
 
 impl ServiceDefinitions {
     /// Defines a service. The response reports a change even if the definition was the same.
-    pub(super) async fn define(&self, name: &str, definition: &Definition) -> Result<Response, ApiError> {
+    pub(super) async fn define(&self, name: &str, definition: &ServiceDefinition) -> Result<Response, ApiError> {
         let change = DefinitionChange {
-            key: Key::new(Kind::SERVICE, name),
+            key: DefinitionId::new(DefinitionKind::SERVICE, name),
             base: BaseVersion::Any,
             text: Some(definition.to_text()),
         };
@@ -40,7 +40,7 @@ impl ServiceDefinitions {
 
     /// Removes a service's definition together with its public addresses.
     pub(super) async fn remove(&self, name: &str) -> Result<Response, ApiError> {
-        let keys = [Kind::SERVICE, Kind::PUBLIC_ADDRESS].map(|kind| Key::new(kind, name));
+        let keys = [DefinitionKind::SERVICE, DefinitionKind::PUBLIC_ADDRESS].map(|kind| DefinitionId::new(kind, name));
         let current = self.writer.current();
         let is_known = keys.iter().any(|key| current.text(key, unix_ms()).is_some());
 
@@ -65,8 +65,8 @@ impl ServiceDefinitions {
 }
 
 impl DefinitionArea for ServiceDefinitions {
-    fn kinds(&self) -> &'static [Kind] {
-        Definition::KINDS
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        ServiceDefinition::KINDS
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
@@ -79,20 +79,25 @@ impl DefinitionArea for ServiceDefinitions {
 
     fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
         let text = entry.text_at(now_ms)?;
-        Some(Definition::parse(entry.key(), text).map_or_else(|_| text.to_owned(), |definition| definition.to_text()))
+        Some(
+            ServiceDefinition::parse(entry.key(), text)
+                .map_or_else(|_| text.to_owned(), |definition| definition.to_text()),
+        )
     }
 
-    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         let services = exported_services(current, &self.settings.config.load().services.cidr, now_ms);
         services.into_iter().map(|(key, definition)| (key, definition.to_text())).collect()
     }
 
     fn is_exported(&self, entry: &DefinitionEntry, now_ms: u64) -> bool {
-        entry.text_at(now_ms).is_some_and(|text| !is_configured(text) && Definition::parse(entry.key(), text).is_ok())
+        entry
+            .text_at(now_ms)
+            .is_some_and(|text| !is_configured(text) && ServiceDefinition::parse(entry.key(), text).is_ok())
     }
 
     fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
-        let mut notes = Vec::from_iter(Definition::unreadable_note(current, now_ms));
+        let mut notes = Vec::from_iter(ServiceDefinition::unreadable_note(current, now_ms));
         let names = first_names(configured_services(current, now_ms).map(|key| key.name.clone()));
         if !names.is_empty() {
             notes.push(format!("services from a host's overlayd.toml are left out: {names}"));

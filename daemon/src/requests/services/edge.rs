@@ -13,8 +13,8 @@ use overlay_control::api::{
 use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
@@ -52,7 +52,7 @@ impl EdgeRequests {
             }
             EdgeRequest::Remove { purpose, name } => {
                 let answer = self.write(edge_key(purpose, &name), None).await?;
-                if !answer.changed && purpose == Purpose::Egress {
+                if !answer.changed && purpose == EdgePurpose::Egress {
                     let why =
                         "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress";
                     return Err(ApiError {
@@ -76,7 +76,7 @@ impl EdgeRequests {
     }
 
     /// Writes a definition or a removal. Only an actual change needs the permission.
-    async fn write(&self, key: Key, text: Option<String>) -> Result<Done, ApiError> {
+    async fn write(&self, key: DefinitionId, text: Option<String>) -> Result<Done, ApiError> {
         let request =
             ChangeSet { changes: vec![DefinitionChange { key, base: BaseVersion::Any, text }], ..ChangeSet::default() };
         if self.writer.has_right() {
@@ -121,7 +121,7 @@ impl EdgeRequests {
 }
 
 impl DefinitionArea for EdgeRequests {
-    fn kinds(&self) -> &'static [Kind] {
+    fn kinds(&self) -> &'static [DefinitionKind] {
         EdgeDefinition::KINDS
     }
 
@@ -136,7 +136,7 @@ impl DefinitionArea for EdgeRequests {
         Box::pin(async { Ok(review) })
     }
 
-    fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async {
             self.director.call(DirectorRequest::Edge).await?;
             let addresses = addresses_of(&self.writer.current(), changed.iter());
@@ -144,7 +144,7 @@ impl DefinitionArea for EdgeRequests {
         })
     }
 
-    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         let keys = self.kinds().iter().flat_map(|kind| current.of_kind(*kind)).map(|entry| entry.key());
         keys.filter_map(|key| Some((key.clone(), EdgeDefinition::in_force(current, key, now_ms)?.to_text()))).collect()
     }
@@ -158,7 +158,7 @@ impl DefinitionArea for EdgeRequests {
     }
 }
 
-fn addresses_of<'a>(current: &Definitions, keys: impl Iterator<Item = &'a Key>) -> Vec<IpAddr> {
+fn addresses_of<'a>(current: &Definitions, keys: impl Iterator<Item = &'a DefinitionId>) -> Vec<IpAddr> {
     let definitions = keys.filter_map(|key| EdgeDefinition::in_force(current, key, unix_ms()));
     definitions.flat_map(|definition| definition.addresses().to_vec()).collect()
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::api::{MeshProxyRequest, MeshRequest, MeshRunState, MeshTables, MeshUpdate, Response, TicketInfo};
 use overlay_control::{ApiError, Code};
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 
 use crate::coordinator::HostReader;
 use crate::mesh::{MeshState, describe_ticket};
@@ -85,7 +85,7 @@ impl MeshRequests {
     /// The meaning of a ticket, while it is valid.
     fn ticket(&self, address: IpAddr) -> Option<TicketInfo> {
         let ticket = self.packet_path.shared.translator.ticket(address)?;
-        let side = Side::of(address)?;
+        let side = MeshSide::of(address)?;
         Some(describe_ticket(side, ticket.client, ticket.called, &self.host_reader.read()))
     }
 }

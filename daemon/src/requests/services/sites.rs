@@ -13,8 +13,8 @@ use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict, no_right};
 use overlay_director::sites::{self, GossipInputs, SiteContext, SiteInputs, SitePlanner, trusted_servers};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Public};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, PublicAddresses};
 use tokio::time::timeout;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -48,7 +48,7 @@ pub(crate) struct SiteRequests {
 }
 
 impl DefinitionArea for SiteRequests {
-    fn kinds(&self) -> &'static [Kind] {
+    fn kinds(&self) -> &'static [DefinitionKind] {
         &sites::KINDS
     }
 
@@ -72,7 +72,7 @@ impl DefinitionArea for SiteRequests {
         })
     }
 
-    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async { self.coordinator.apply_write().await.map(|()| Vec::new()) })
     }
 
@@ -141,7 +141,7 @@ impl SiteRequests {
     }
 
     async fn forget(&self, name: &str) -> Result<Response, ApiError> {
-        let key = key_named(Kind::SITE, name);
+        let key = key_named(DefinitionKind::SITE, name);
         let name = key.map_err(|fault| ApiError::new(Code::Invalid, UNCHANGED, fault.why, "correct the name"))?.name;
 
         let transaction = self.writer.begin().await?;
@@ -174,7 +174,7 @@ impl SiteRequests {
         self.sites.with_planner("planner of sites", work).await
     }
 
-    fn check_public(&self, proposal: &Proposal, proxy: &str, public: Public) -> Result<(), ApiError> {
+    fn check_public(&self, proposal: &Proposal, proxy: &str, public: PublicAddresses) -> Result<(), ApiError> {
         let definition = EdgeDefinition::Public(public);
         definition.check(proxy).map_err(|error| {
             ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), "correct the value and try again")

@@ -15,7 +15,7 @@ use overlay_dataplane::{
     DecidedBy, DefaultReason, DropReason, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
 };
 use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
-use overlay_wire::policy::{Protocol, domain};
+use overlay_wire::policy::{RuleProtocol, domain};
 
 use super::{PacketEnd, PacketTracer};
 use crate::discovery::names::{OwnLookups, refusal_text};
@@ -50,9 +50,9 @@ impl PacketTracer {
         let DomainPath { query, tuple, steps, is_answered, .. } = self.to_domain(&test).await?;
 
         let traffic = if has_ports(protocol) {
-            format!("{}/{}", Protocol::Number(protocol), tuple.dst_port)
+            format!("{}/{}", RuleProtocol::Number(protocol), tuple.dst_port)
         } else {
-            Protocol::Number(tuple.protocol).to_string()
+            RuleProtocol::Number(tuple.protocol).to_string()
         };
         let name = name_in(&request.to).unwrap_or_default();
         let permit =

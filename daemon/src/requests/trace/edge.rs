@@ -8,7 +8,7 @@ use overlay_dataplane::service::FrontendClients;
 use overlay_dataplane::{OwnerLocation, PacketTables};
 use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_wire::HostId;
-use overlay_wire::edge::Purpose;
+use overlay_wire::edge::EdgePurpose;
 use overlay_wire::gossip::TracedPacket;
 
 use super::PacketTracer;
@@ -39,7 +39,7 @@ impl PacketTracer {
         if at_port.is_none() && self.is_own(packet.dst) {
             return None;
         }
-        let users = report.addresses.iter().filter(|it| it.address == packet.dst && it.purpose == Purpose::Public);
+        let users = report.addresses.iter().filter(|it| it.address == packet.dst && it.purpose == EdgePurpose::Public);
         let found = users.min_by_key(|user| at_port.is_none_or(|frontend| *frontend.service != user.name));
         let EdgeAddress { address, name, announcer, here, note, .. } =
             found.filter(|_| self.owner(packet.src).is_none() && !self.is_own(packet.src))?;

@@ -146,7 +146,7 @@ pub(super) fn page(checks: &[RequestCheck], number: u16) -> gossip::TraceAnswer 
 #[cfg(test)]
 mod tests {
     use overlay_dataplane::trace::smallest;
-    use overlay_wire::policy::Action;
+    use overlay_wire::policy::FilterAction;
 
     use super::super::answer;
     use super::*;
@@ -155,7 +155,7 @@ mod tests {
     fn checks_arrive_whole_over_several_pages() {
         let check = |number| RequestCheck {
             by: format!("rule {number}"),
-            action: Action::Allow,
+            action: FilterAction::Allow,
             requests: Some(format!("GET,HEAD /items/{number},/users/*/name").parse().unwrap()),
             is_audited: number % 2 == 0,
         };

@@ -4,7 +4,7 @@ use overlay_dataplane::{
     DecidedBy, DefaultReason, DropReason, FlowEnd, OwnerLocation, PacketStage, PacketTables, StepOutcome,
 };
 use overlay_wire::gossip;
-use overlay_wire::policy::Protocol;
+use overlay_wire::policy::RuleProtocol;
 
 use super::{PacketTracer, PathPart, pod_policy};
 
@@ -26,7 +26,7 @@ impl PacketTracer {
         let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
         Some(match (stage, reason) {
             (PacketStage::Policy, _) => {
-                let kind = Protocol::Number(protocol);
+                let kind = RuleProtocol::Number(protocol);
                 let service = if kind.has_ports() { format!("{kind}/{dst_port}") } else { kind.to_string() };
                 let rule = format!(
                     "allow {service} from {} to {}",

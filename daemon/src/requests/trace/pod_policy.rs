@@ -9,7 +9,7 @@ use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, DenialSource, Flo
 use overlay_dataplane::{FlowTuple, OwnerLocation, PacketTables};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
-use overlay_wire::kubernetes::policy::{Pod, PolicyDirection, PolicyProtocol, Tier};
+use overlay_wire::kubernetes::policy::{Pod, PolicyDirection, PolicyProtocol, PolicyTier};
 
 /// Labels that controllers change with every rollout or run. A rule that names them would soon match nothing.
 const VOLATILE_LABELS: [&str; 5] = [
@@ -51,8 +51,10 @@ pub(super) fn opening(
     let DenialSource::Rule(rule) = source else { return Some(policy) };
     let text = policies.rule_words(direction, rule);
     Some(match policies.policy(rule.policy)?.1.tier {
-        Tier::Admin(_) => format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier"),
-        Tier::Namespace | Tier::Baseline(_) => {
+        PolicyTier::Admin(_) => {
+            format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier")
+        }
+        PolicyTier::Namespace | PolicyTier::Baseline(_) => {
             format!("{policy}, which also closes the pod's other {direction}; or an Accept rule ahead of {text}")
         }
     })

@@ -6,7 +6,7 @@ use overlay_control::api::{TraceOutcome, TraceReceiver, TraceStep};
 use overlay_dataplane::service::{Frontend, NatContext};
 use overlay_director::host_addresses;
 use overlay_routing::gossip::MemberView;
-use overlay_wire::edge::Purpose;
+use overlay_wire::edge::EdgePurpose;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 
@@ -33,7 +33,12 @@ impl PacketTracer {
     }
 
     pub(super) fn is_public(&self, address: IpAddr) -> bool {
-        self.edge.report.load().addresses.iter().any(|edge| edge.address == address && edge.purpose == Purpose::Public)
+        self.edge
+            .report
+            .load()
+            .addresses
+            .iter()
+            .any(|edge| edge.address == address && edge.purpose == EdgePurpose::Public)
     }
 
     /// Whether the kernel redirects a local packet for a public address to this host's own proxy.

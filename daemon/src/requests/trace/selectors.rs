@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_dataplane::{OwnerLocation, PacketTables};
-use overlay_wire::policy::{Rule, Selector};
+use overlay_wire::policy::{FilterRule, Selector};
 
 use super::PacketTracer;
 
@@ -34,7 +34,7 @@ impl PacketTracer {
     }
 }
 
-fn label_keys(rule: &Rule) -> impl Iterator<Item = &str> {
+fn label_keys(rule: &FilterRule) -> impl Iterator<Item = &str> {
     [&rule.from, &rule.to]
         .into_iter()
         .filter_map(|end| if let Selector::Label { key, .. } = end { Some(key.as_str()) } else { None })

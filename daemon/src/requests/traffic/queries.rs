@@ -18,8 +18,8 @@ use overlay_director::exposure::{ExposureReports, HostExposure};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
-use overlay_wire::membership::{Certificate, Rights};
-use overlay_wire::policy::recorded::Recorded;
+use overlay_wire::membership::{Certificate, MemberRights};
+use overlay_wire::policy::recorded::RecordingData;
 use overlay_wire::service::Health;
 use overlay_wire::{HostId, Prefix};
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ pub(crate) enum MemberQuery {
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
-    /// The answer is an optional [`Recorded`].
+    /// The answer is an optional [`RecordingData`].
     Recording(RecordingAction),
     /// The same with as large a part as fits. Hosts before 0.6.0 do not know it.
     LargeRecording(RecordingAction),
@@ -126,7 +126,7 @@ impl QueryPacer {
 
 fn may_watch(certificate: &Certificate) -> bool {
     let (key, value) = WATCH_LABEL;
-    certificate.rights.contains(Rights::POLICY) || certificate.labels.get(key).is_some_and(|own| own == value)
+    certificate.rights.contains(MemberRights::POLICY) || certificate.labels.get(key).is_some_and(|own| own == value)
 }
 
 impl MemberQueries {
@@ -248,13 +248,14 @@ impl MemberQueries {
         }
         let query = serde_json::from_slice(query).map_err(|_| refusal("its release does not support this request"))?;
         let is_issuer =
-            self.gossip_view.view.load().member(host).is_some_and(|member| member.authority.has(Rights::ISSUER));
+            self.gossip_view.view.load().member(host).is_some_and(|member| member.authority.has(MemberRights::ISSUER));
         if matches!(query, MemberQuery::AcceptAuthority(_) | MemberQuery::ResignAuthority) && !is_issuer {
             return Err(refusal("it does not know this host as an issuer"));
         }
 
-        let may_change =
-            |member: &MemberView| member.authority.certificate().is_none() || member.authority.has(Rights::POLICY);
+        let may_change = |member: &MemberView| {
+            member.authority.certificate().is_none() || member.authority.has(MemberRights::POLICY)
+        };
         if let MemberQuery::Recording(action) | MemberQuery::LargeRecording(action) = query
             && matches!(action, RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
             && !self.gossip_view.view.load().member(host).is_some_and(may_change)
@@ -317,7 +318,7 @@ impl MemberQueries {
         &self,
         action: RecordingAction,
         max_bytes: usize,
-    ) -> Result<Option<Recorded>, String> {
+    ) -> Result<Option<RecordingData>, String> {
         self.with_recorder(action, move |recorder| recorder.handle(action, max_bytes)).await?
     }
 

@@ -7,21 +7,21 @@ use std::pin::Pin;
 use overlay_control::ApiError;
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 /// The future of an asynchronous method of [`DefinitionArea`].
 pub(crate) type AreaFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, ApiError>> + Send + 'a>>;
 
 /// The code that is responsible for some kinds of definition.
 pub(crate) trait DefinitionArea: Debug + Send + Sync {
-    fn kinds(&self) -> &'static [Kind];
+    fn kinds(&self) -> &'static [DefinitionKind];
 
     /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every error.
     /// It changes nothing.
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview>;
 
     /// Waits until committed changes of its kinds are active on this host, and returns notes about them.
-    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
@@ -40,7 +40,7 @@ pub(crate) trait DefinitionArea: Debug + Send + Sync {
     }
 
     /// Returns the plain texts of all its definitions that belong in the cluster's file.
-    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         let entries = self.kinds().iter().flat_map(|kind| current.of_kind(*kind));
         entries.filter_map(|entry| Some((entry.key().clone(), self.plain_text(entry, now_ms)?))).collect()
     }

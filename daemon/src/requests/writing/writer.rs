@@ -15,7 +15,7 @@ use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, check_pru
 use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
-use overlay_wire::definition::{Key, Kind, TrialId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::area::DefinitionArea;
@@ -142,7 +142,7 @@ impl DefinitionWriter {
         verdict: TrialVerdict,
         id: Option<TrialId>,
     ) -> Result<CommittedChange, ApiError> {
-        let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
+        let kinds: Vec<DefinitionKind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
         let end_request = EndTrialRequest { verdict, kinds: &kinds, id };
 
         // Hosts that do not answer must not make a confirmation late.
@@ -181,8 +181,8 @@ impl DefinitionWriter {
         edits: Vec<DefinitionEdit>,
     ) -> Result<ProposalReview, ApiError> {
         let done = if verdict == TrialVerdict::Confirm { "confirmed" } else { "rolled back" };
-        let keys: BTreeSet<&Key> = edits.iter().map(DefinitionEdit::key).collect();
-        let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
+        let keys: BTreeSet<&DefinitionId> = edits.iter().map(DefinitionEdit::key).collect();
+        let name = |key: &DefinitionId| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
         let mut notes = vec![format!("{done}: {}", first_names(keys.into_iter().map(name)))];
 
         let mut authors = BTreeSet::new();
@@ -256,18 +256,18 @@ impl DefinitionWriter {
         notes.extend(trial::overlap_note(&current, &edits, unix_ms()));
 
         let changing = edits.iter().filter(|edit| !trial::is_repetition(&current, edit, unix_ms()));
-        let changed: Vec<Key> = changing.map(|edit| edit.key().clone()).collect();
+        let changed: Vec<DefinitionId> = changing.map(|edit| edit.key().clone()).collect();
         // Older releases go by the time of writing alone, except for these kinds.
         if edits.iter().any(|edit| {
             !matches!(
                 edit.key().kind,
-                Kind::POLICY
-                    | Kind::NETWORK
-                    | Kind::GRANT
-                    | Kind::DEVICE
-                    | Kind::HOST
-                    | Kind::KEPT_GUARDS
-                    | Kind::SHADOW_POLICY
+                DefinitionKind::POLICY
+                    | DefinitionKind::NETWORK
+                    | DefinitionKind::GRANT
+                    | DefinitionKind::DEVICE
+                    | DefinitionKind::HOST
+                    | DefinitionKind::KEPT_GUARDS
+                    | DefinitionKind::SHADOW_POLICY
             )
         }) {
             check_clocks(&self.prober.ask_clocks().await)
@@ -287,7 +287,8 @@ impl DefinitionWriter {
         }
 
         for area in areas {
-            let keys: Vec<Key> = changed.iter().filter(|key| area.kinds().contains(&key.kind)).cloned().collect();
+            let keys: Vec<DefinitionId> =
+                changed.iter().filter(|key| area.kinds().contains(&key.kind)).cloned().collect();
             if !keys.is_empty() {
                 notes.extend(area.settle(&keys).await?);
             }
@@ -350,8 +351,8 @@ async fn store(
 
 fn may_stop_an_attack(entry: &DefinitionEntry) -> bool {
     match entry.key().kind {
-        Kind::DEVICE => entry.version().content.text.is_none(),
-        kind => matches!(kind, Kind::POLICY | Kind::GRANT),
+        DefinitionKind::DEVICE => entry.version().content.text.is_none(),
+        kind => matches!(kind, DefinitionKind::POLICY | DefinitionKind::GRANT),
     }
 }
 
@@ -362,7 +363,7 @@ fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request
     }
 
     let now_ms = unix_ms();
-    let named: BTreeSet<Key> = request.changes.changes.iter().map(|change| change.key.clone()).collect();
+    let named: BTreeSet<DefinitionId> = request.changes.changes.iter().map(|change| change.key.clone()).collect();
     for area in areas {
         let pruned = area.kinds().iter().filter(|kind| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(kind)));
         for entry in pruned.flat_map(|kind| current.of_kind(*kind)).filter(|entry| entry.is_running(now_ms)) {
@@ -379,7 +380,7 @@ fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request
 
 /// Names the definitions whose trial goes on, because these edits do not touch them.
 fn note_on_earlier_trials(current: &Definitions, edits: &[DefinitionEdit]) -> Option<String> {
-    let edited: BTreeSet<&Key> = edits.iter().map(DefinitionEdit::key).collect();
+    let edited: BTreeSet<&DefinitionId> = edits.iter().map(DefinitionEdit::key).collect();
     let on_trial = trial::running(current, unix_ms()).into_iter().flat_map(|trial| trial.keys);
 
     let names = first_names(on_trial.filter(|key| !edited.contains(key)).map(|key| key.to_string()));

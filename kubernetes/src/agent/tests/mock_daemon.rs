@@ -10,7 +10,7 @@ use overlay_control::frame::{
 };
 use overlay_control::{ApiError, Code, Request, Response};
 use overlay_wire::kubernetes::policy::PolicyTables;
-use overlay_wire::kubernetes::{Position, TableChanges};
+use overlay_wire::kubernetes::{SyncPosition, TableChanges};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -25,7 +25,7 @@ pub(super) struct Contents {
     pub(super) policies: Option<PolicyTables>,
     /// For each pod, the policy tables after the difference that brought it.
     pub(super) arrivals: BTreeMap<String, PolicyTables>,
-    pub(super) position: Option<Position>,
+    pub(super) position: Option<SyncPosition>,
     pub(super) problems: Vec<Problem>,
     /// How often it got the whole tables.
     pub(super) sessions: usize,
@@ -107,7 +107,7 @@ impl Contents {
                 }
             }
             KubernetesRequest::Difference { position, changes } => {
-                if self.position != Some(Position { number: position.number - 1, ..position }) {
+                if self.position != Some(SyncPosition { number: position.number - 1, ..position }) {
                     return Err(Code::Conflict);
                 }
                 if let Some((tables, policy)) = self.policies.as_mut().zip(changes.policy.clone()) {

@@ -8,7 +8,7 @@ use overlay_routes::kubernetes::fields::UncheckedField;
 use overlay_routes::limit::RateLimit;
 use overlay_routes::rule::{FaultInjection, PathAndQuery, SignIn};
 use overlay_routes::values::{CertificateList, Field, Range, Size, Url};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use serde::Deserialize;
 
 use super::reference::{ObjectRef, VerbatimValue};
@@ -99,7 +99,7 @@ pub(crate) struct PolicyJwt {
 pub(crate) struct PolicyRetry {
     pub(crate) attempts: Option<u8>,
     pub(crate) statuses: Vec<u16>,
-    pub(crate) timeout: Option<Span>,
-    pub(crate) backoff: Option<Span>,
+    pub(crate) timeout: Option<TimeSpan>,
+    pub(crate) backoff: Option<TimeSpan>,
     pub(crate) unsafe_methods: bool,
 }

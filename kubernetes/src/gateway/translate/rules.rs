@@ -11,7 +11,7 @@ use overlay_routes::kubernetes::PlannedPools;
 use overlay_routes::kubernetes::fields::parse;
 use overlay_routes::rule::UpstreamProtocol;
 use overlay_routes::{Rule, ValidationError, mesh};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 use super::backends::{BackendResolver, MeshRole, ResolvedBackend};
 use super::policy::{CheckedRoutePolicy, PolicyError, RoutePolicyIndex, each_once};
@@ -24,7 +24,7 @@ use crate::gateway::resources::route::{BackendRef, FilterType, RouteFilter, Rout
 use crate::problems::printable;
 
 /// The wait for the first response of gRPC, where clients bring their own deadlines and streams may begin silent.
-const GRPC_TIMEOUT: Span = Span::from_secs(3600);
+const GRPC_TIMEOUT: TimeSpan = TimeSpan::from_secs(3600);
 /// The highest weight that the Gateway API allows.
 const MAX_WEIGHT: u64 = 1_000_000;
 const DEFAULT_SESSION_COOKIE: &str = "overlay-session";
@@ -335,6 +335,6 @@ fn adapt_to_mesh(rule: &mut Rule) -> Result<(), RouteRuleError> {
     Ok(())
 }
 
-fn mesh_timeout() -> Span {
+fn mesh_timeout() -> TimeSpan {
     mesh::TIMEOUT.parse().expect("the mesh's timeout is a valid length of time")
 }

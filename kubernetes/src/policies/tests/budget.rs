@@ -31,7 +31,7 @@ fn entries(tables: &PolicyTables) -> usize {
 fn follow(
     store: &mut PolicyStore,
     tables: &mut PolicyTables,
-    update: WatchUpdate<overlay_wire::kubernetes::policy::Policy>,
+    update: WatchUpdate<overlay_wire::kubernetes::policy::KubernetesPolicy>,
 ) {
     store.update_network_policies(update);
     difference(store).into_iter().for_each(|chunk| tables.apply(chunk));

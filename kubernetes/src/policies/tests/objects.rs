@@ -2,7 +2,7 @@
 
 use overlay_formats::objects::{NodeObject, PolicyObject, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
-    AUDIT_ANNOTATION, HTTP_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, PolicyRule, RuleAction, Tier,
+    AUDIT_ANNOTATION, HTTP_ANNOTATION, HTTP_AUDIT_ANNOTATION, KubernetesPolicy, PolicyRule, PolicyTier, RuleAction,
 };
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ fn cluster_policy_keeps_every_kind_of_peer_and_protocol() {
     ]);
     let rule = json!({"name": "r", "action": "Accept", "to": to, "protocols": protocols});
     let ReducedPolicy { key, policy, flaws } = cluster_wide(json!({"namespaces": {}}), json!([rule]));
-    assert_eq!((key.as_str(), policy.tier, &policy.ingress, flaws), ("p", Tier::Baseline(7), &None, vec![]));
+    assert_eq!((key.as_str(), policy.tier, &policy.ingress, flaws), ("p", PolicyTier::Baseline(7), &None, vec![]));
     let pods = json!({"pods": {"namespaces": {"selected": []}, "pods": []}});
     let parties = json!([pods, {"nodes": []}, {"block": {"range": "::/0"}}, {"domain": "*.example.com"}]);
     let ports = json!([numbered("TCP", 80, 80), numbered("UDP", 1, 2), numbered("SCTP", 0, 65_535), {"named": {"name": "web"}}]);
@@ -191,7 +191,7 @@ fn node_has_the_addresses_of_its_status_and_the_first_of_each_pod_range() {
 }
 
 /// A NetworkPolicy with one ingress rule, the number of that rule's ports, and the diagnostics as text.
-fn annotated(annotations: &Value, ports: &Value) -> (Policy, usize, Vec<String>) {
+fn annotated(annotations: &Value, ports: &Value) -> (KubernetesPolicy, usize, Vec<String>) {
     let (metadata, spec) = (json!({"name": "p", "annotations": annotations}), json!({"ingress": [{"ports": ports}]}));
     let ReducedPolicy { policy, flaws, .. } =
         reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}));
@@ -211,7 +211,7 @@ fn limit_on_requests_is_read_stored_and_counted() {
     let (plain, ..) = annotated(&json!({HTTP_AUDIT_ANNOTATION: "true"}), &ports);
     assert_eq!(json!(plain).get("http"), None, "the form of release 0.2.0");
     for policy in [&policy, &plain] {
-        assert_eq!(&serde_json::from_value::<Policy>(json!(policy)).unwrap(), policy);
+        assert_eq!(&serde_json::from_value::<KubernetesPolicy>(json!(policy)).unwrap(), policy);
     }
     assert_eq!(policy_entries(&policy), policy_entries(&plain) + 4);
     close(&mut policy);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{External, TrafficPolicy};
+use overlay_wire::kubernetes::{ExternalAccess, TrafficPolicy};
 
 use super::{QUOTED_BYTES, address, port, protocol};
 use crate::api::{outermost, parse_cidr};
@@ -32,7 +32,7 @@ impl ServiceView<'_> {
         cluster_ips: &[IpAddr],
         port_count: usize,
         diagnostics: &mut Vec<ObjectDiagnostic>,
-    ) -> Option<External> {
+    ) -> Option<ExternalAccess> {
         let has_node_ports = self.is_balanced() || self.spec.type_.as_deref() == Some("NodePort");
         // A port that is left out has been reported already.
         let is_carried = |given: &&ServicePort| {
@@ -60,7 +60,7 @@ impl ServiceView<'_> {
             addresses.truncate(capacity - balancer_addresses.len());
         }
         let external =
-            External { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };
+            ExternalAccess { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };
         Some(external)
             .filter(|it| !(it.node_ports.is_empty() && it.addresses.is_empty() && it.balancer_addresses.is_empty()))
     }

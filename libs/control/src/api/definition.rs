@@ -6,8 +6,8 @@
 //! | --- | --- | --- |
 //! | Policy | Empty | The rules |
 //! | Network | The network | [`NetworkDefinition`] as JSON |
-//! | Service | The service | [`overlay_wire::service::Definition`] as JSON |
-//! | Public address | The service | [`overlay_wire::edge::Public`] as JSON |
+//! | Service | The service | [`overlay_wire::service::ServiceDefinition`] as JSON |
+//! | Public address | The service | [`overlay_wire::edge::PublicAddresses`] as JSON |
 //! | Egress | The rule | The content of [`overlay_wire::edge::EdgeDefinition::Egress`] as JSON |
 //! | Grant | `PREFIX to HOST` | `{}` |
 //! | Device | The device | [`DeviceDefinition`](super::DeviceDefinition) as JSON |
@@ -16,7 +16,7 @@
 //! | [`SETUP_RECORD`] | `setup` | A JSON object that only `overlayctl` reads |
 
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId, VersionId};
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
@@ -27,8 +27,8 @@ use crate::time::Timestamp;
 
 /// The kind under which `setup` and `node add` record the definitions that they have written.
 ///
-/// It lies far above the kinds that administrators define, and is not among [`Kind::ALL`].
-pub const SETUP_RECORD: Kind = Kind(128);
+/// It lies far above the kinds that administrators define, and is not among [`DefinitionKind::ALL`].
+pub const SETUP_RECORD: DefinitionKind = DefinitionKind(128);
 
 requests! {
     /// Requests about definitions.
@@ -38,7 +38,7 @@ requests! {
         /// The active definitions.
         Read {
             /// Only these.
-            only: Option<Vec<Key>>,
+            only: Option<Vec<DefinitionId>>,
         } => changes: false; answer: DefinitionList,
         /// The effect that changes would have. It needs no right in the cluster.
         Check(request: ChangeSet) => changes: false; answer: ChangeReport,
@@ -88,7 +88,7 @@ pub struct DefinitionList {
     pub notes: Vec<String>,
     /// For a full list, the definitions whose last change is on trial.
     #[serde(default)]
-    pub on_trial: Vec<Key>,
+    pub on_trial: Vec<DefinitionId>,
     /// For a full list, the rights of the members that have any, by their names.
     #[serde(default)]
     pub rights: std::collections::BTreeMap<String, Vec<String>>,
@@ -98,7 +98,7 @@ pub struct DefinitionList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionInfo {
     /// Its kind and name.
-    pub key: Key,
+    pub key: DefinitionId,
     /// Its text.
     pub text: String,
     /// The base for a change of it.
@@ -136,9 +136,9 @@ pub struct PruneRequest {
     /// The changes, including the removals.
     pub changes: ChangeSet,
     /// The kinds; `None` for all.
-    pub kinds: Option<Vec<Kind>>,
+    pub kinds: Option<Vec<DefinitionKind>>,
     /// The definitions of these kinds that the sender has seen, and leaves alone.
-    pub kept: Vec<Key>,
+    pub kept: Vec<DefinitionId>,
 }
 
 /// Changes that are rolled back together unless somebody confirms them.
@@ -152,7 +152,7 @@ pub struct RunningTrial {
     /// The end, by this host's clock.
     pub until: Timestamp,
     /// The definitions.
-    pub keys: Vec<Key>,
+    pub keys: Vec<DefinitionId>,
 }
 
 /// The source of changed texts.
@@ -170,7 +170,7 @@ pub enum ChangeSource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionChange {
     /// Its kind and name.
-    pub key: Key,
+    pub key: DefinitionId,
     /// The state that the change was made from.
     pub base: BaseVersion,
     /// The text; `None` for a removal.
@@ -181,7 +181,7 @@ pub struct DefinitionChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeReport {
     /// The definitions that change.
-    pub changed: Vec<Key>,
+    pub changed: Vec<DefinitionId>,
     /// The errors. If there are any, nothing was changed.
     pub faults: Vec<DefinitionFault>,
     /// Messages for the user, including the hosts that were not reached.
@@ -208,7 +208,7 @@ impl ChangeReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionFault {
     /// The definition.
-    pub key: Key,
+    pub key: DefinitionId,
     /// The key inside it, such as `hosts`, if the error has one.
     pub field: Option<String>,
     /// The refusal.
@@ -219,7 +219,7 @@ pub struct DefinitionFault {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostVersion {
     /// The definition.
-    pub key: Key,
+    pub key: DefinitionId,
     /// The lost version.
     pub lost: VersionSummary,
     /// The version that overwrote it. Without one, it is still active on this host, but the other members do not accept it.

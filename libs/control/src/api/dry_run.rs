@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay_wire::kubernetes::policy::{Policy, SelectableNode};
+use overlay_wire::kubernetes::policy::{KubernetesPolicy, SelectableNode};
 use serde::{Deserialize, Serialize};
 
 use crate::time::Timestamp;
@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DryRunRequest {
     /// Each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
-    pub policies: BTreeMap<String, Option<Policy>>,
+    pub policies: BTreeMap<String, Option<KubernetesPolicy>>,
     /// The nodes that they select. A daemon that knows the nodes already uses its own table.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, SelectableNode>,

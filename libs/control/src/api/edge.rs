@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EgressSpec};
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -25,7 +25,7 @@ requests! {
         /// Removes a definition.
         Remove {
             /// The kind of definition.
-            purpose: Purpose,
+            purpose: EdgePurpose,
             /// The name of the service or of the rule.
             name: String,
         } => changes: true; answer: Done,
@@ -68,7 +68,7 @@ pub struct EdgeAddress {
     /// The address.
     pub address: IpAddr,
     /// Its purpose.
-    pub purpose: Purpose,
+    pub purpose: EdgePurpose,
     /// The service or the rule that has it.
     pub name: String,
     /// The host that announces it.
@@ -90,7 +90,7 @@ pub struct EgressInfo {
     pub labels: Option<std::collections::BTreeMap<String, String>>,
     /// The exit that their traffic uses.
     #[serde(flatten)]
-    pub exit: Exit,
+    pub exit: EgressSpec,
     /// The addresses of this host's containers that it chooses.
     pub chosen: Vec<IpAddr>,
 }

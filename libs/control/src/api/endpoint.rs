@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use serde::{Deserialize, Serialize};
 
 /// The owner prefix of CNI networks.
@@ -56,8 +56,8 @@ pub struct EndpointRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// Its labels, which rules of the policy may name.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
+    pub labels: LabelSet,
     /// Whether more labels follow in a [`LabelChange`]. Until then the labels count as unknown, which differs from having
     /// none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -78,7 +78,7 @@ pub struct LabelChange {
     pub endpoint: String,
     /// Labels to set or overwrite.
     #[serde(default)]
-    pub set: Labels,
+    pub set: LabelSet,
     /// Keys to remove.
     #[serde(default)]
     pub remove: Vec<String>,
@@ -165,8 +165,8 @@ pub struct EndpointInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// Its labels.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
+    pub labels: LabelSet,
     /// The names that it was given: the container's name, then aliases and the short id. Older daemons do not tell them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Position, TableChanges};
+use overlay_wire::kubernetes::{SyncPosition, TableChanges};
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
@@ -25,7 +25,7 @@ requests! {
         /// A chunk of the whole tables. The last chunk is answered once the tables are active.
         Piece {
             /// Its place in the sequence.
-            position: Position,
+            position: SyncPosition,
             /// The entries that it adds.
             changes: TableChanges,
             /// Whether it completes the tables.
@@ -34,7 +34,7 @@ requests! {
         /// A change to the active tables. It is answered once it is active.
         Difference {
             /// Its place in the sequence.
-            position: Position,
+            position: SyncPosition,
             /// The changed entries.
             changes: TableChanges,
         } => changes: true; answer: Done,
@@ -60,7 +60,7 @@ requests! {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesStatus {
     /// The last message that was applied; absent if there was none since the daemon started.
-    pub position: Option<Position>,
+    pub position: Option<SyncPosition>,
     /// When the tables last changed.
     pub changed: Option<Timestamp>,
     /// The ranges that ClusterIPs come from.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use overlay_wire::policy::RequestCheck;
 use serde::{Deserialize, Serialize};
 
@@ -215,7 +215,7 @@ pub struct TicketInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStats {
     /// The side at which they were counted; absent for what belongs to no client.
-    pub side: Option<Side>,
+    pub side: Option<MeshSide>,
     /// The client's name.
     pub client: String,
     /// The counters. Their `service` is the one that has got the requests, and their `site` is empty.
@@ -224,7 +224,7 @@ pub struct MeshStats {
 
 /// The `site` of the stats that a mesh proxy reports about a client.
 #[must_use]
-pub fn caller_key(side: Side, client: &str) -> String {
+pub fn caller_key(side: MeshSide, client: &str) -> String {
     format!("{} {client}", side.name())
 }
 
@@ -232,7 +232,7 @@ impl From<SiteStats> for MeshStats {
     fn from(mut counts: SiteStats) -> Self {
         let key = std::mem::take(&mut counts.site);
         let (side, client) = key.split_once(' ').unwrap_or_default();
-        let side = [Side::Client, Side::Server].into_iter().find(|it| it.name() == side);
+        let side = [MeshSide::Client, MeshSide::Server].into_iter().find(|it| it.name() == side);
         Self { side, client: client.to_owned(), counts }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::HostId;
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -129,7 +129,7 @@ pub struct ProxyPeer {
 #[serde(default)]
 pub struct ListedClients {
     /// The addresses that each entry stands for, other than a range.
-    pub members: BTreeMap<Visitor, BTreeSet<IpAddr>>,
+    pub members: BTreeMap<VisitorEntry, BTreeSet<IpAddr>>,
     /// The instances from which the policy keeps a client.
     pub denied: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
 }
@@ -449,7 +449,7 @@ pub struct RequestLine {
     pub trace_id: Option<String>,
     /// In the mesh, the side whose proxy has seen it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub side: Option<overlay_wire::mesh::Side>,
+    pub side: Option<overlay_wire::mesh::MeshSide>,
     /// In the mesh, the client's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_name: Option<String>,

@@ -1,6 +1,6 @@
 //! The recordings of flows, from which `policy suggest` and `policy try` work.
 
-use overlay_wire::policy::recorded::Recorded;
+use overlay_wire::policy::recorded::RecordingData;
 use serde::{Deserialize, Serialize};
 
 /// A request to the recordings of several hosts.
@@ -48,5 +48,5 @@ pub struct RecordingAnswer {
     /// Its name.
     pub host: String,
     /// Its recording, if it has one, or the reason why it has not answered.
-    pub outcome: Result<Option<Recorded>, String>,
+    pub outcome: Result<Option<RecordingData>, String>,
 }

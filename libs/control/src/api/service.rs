@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Registration, ServicePort};
+use overlay_wire::service::{CheckSpec, Health, Instance, Registration, ServiceDefinition, ServicePort};
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -25,7 +25,7 @@ requests! {
             /// Its name.
             name: String,
             /// Its definition.
-            definition: Box<Definition>,
+            definition: Box<ServiceDefinition>,
         } => changes: true; answer: Done,
         /// Removes a service's definition; its instances stay registered.
         Remove {
@@ -157,11 +157,11 @@ pub struct ServiceInfo {
     pub vips: Vec<IpAddr>,
     /// Its public addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub public: Option<overlay_wire::edge::Public>,
+    pub public: Option<overlay_wire::edge::PublicAddresses>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
     /// Its definition.
-    pub definition: Definition,
+    pub definition: ServiceDefinition,
     /// The definition's author; absent if the service has only instances.
     pub defined_by: Option<DefinitionAuthor>,
     /// The authors of conflicting definitions, which are ignored.

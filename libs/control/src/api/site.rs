@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -42,7 +42,7 @@ requests! {
         /// The active definitions.
         Read {
             /// Only the one of this kind and name.
-            only: Option<(Subject, String)>,
+            only: Option<(SitesEntryKind, String)>,
         } => changes: false; answer: Vec<SiteDefinition>,
         /// Replaces and removes definitions for the whole cluster, all or none.
         Write {
@@ -74,7 +74,7 @@ requests! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteDefinition {
     /// Its kind.
-    pub subject: Subject,
+    pub subject: SitesEntryKind,
     /// Its name.
     pub name: String,
     /// Its text; `None` for a removal.

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_wire::icmp::{Quote, tcp_ack_probe};
+use overlay_wire::icmp::{QuotedPacket, tcp_ack_probe};
 use overlay_wire::packet::{Headers, Transport};
 
 use super::entry::ProtocolState;
@@ -32,7 +32,7 @@ impl Conntrack {
             Transport::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => None,
             Transport::Sctp(sctp) if sctp.is_init() => None,
             Transport::Icmp(icmp) if icmp.is_error => {
-                Quote::parse(bytes, headers).and_then(|quote| quoted_flow(&quote)).map(|(key, _)| key.reversed())
+                QuotedPacket::parse(bytes, headers).and_then(|quote| quoted_flow(&quote)).map(|(key, _)| key.reversed())
             }
             Transport::Icmp(icmp) => echo_ports(icmp.kind, icmp.id.unwrap_or(0)).map(key),
             _ => Some(key(headers.ports().unwrap_or_default())),

@@ -28,9 +28,9 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use overlay_wire::PeerIndex;
-use overlay_wire::icmp::{Quote, QuotedTransport};
-use overlay_wire::packet::{Headers, Sctp, Transport};
-use overlay_wire::policy::Action;
+use overlay_wire::icmp::{QuotedPacket, QuotedTransport};
+use overlay_wire::packet::{Headers, SctpHeader, Transport};
+use overlay_wire::policy::FilterAction;
 use parking_lot::Mutex;
 
 pub use handover::{FlowOrigins, OffloadSettings, SlotRenewal, kernel_may_carry};
@@ -144,12 +144,12 @@ impl FlowCache {
 
 /// A packet's upper layer, classified for the table.
 enum UpperLayer<'a> {
-    Tcp(&'a overlay_wire::packet::Tcp),
+    Tcp(&'a overlay_wire::packet::TcpHeader),
     EchoRequest,
     EchoReply,
     Udp,
     Other,
-    Sctp(&'a Sctp),
+    Sctp(&'a SctpHeader),
 }
 
 impl Conntrack {
@@ -437,7 +437,7 @@ impl Conntrack {
             UpperLayer::Sctp(sctp) => {
                 let is_open = |key: FlowKey, direction| ask(packet, &key.tuple(), direction, FlowAge::New).allows();
                 let is_further_path = || {
-                    sctp.chunk == overlay_wire::packet::Sctp::HEARTBEAT
+                    sctp.chunk == overlay_wire::packet::SctpHeader::HEARTBEAT
                         && is_open(*key, FlowDirection::Original)
                         && is_open(key.reversed(), FlowDirection::Reply)
                 };
@@ -468,7 +468,7 @@ impl Conntrack {
                 return FlowAdmission::PendingLabels(of.of(&tuple));
             }
             match decision.action {
-                Action::Allow => {
+                FilterAction::Allow => {
                     if R::IS_REAL
                         && tables.policy.introduces()
                         && let PathExit::Peer(peer) = packet.path.exit
@@ -477,11 +477,11 @@ impl Conntrack {
                     }
                 }
                 // A sender that gets no reply retries, and by then we will have heard from the other members.
-                Action::Reject if may_change(tables, &tuple, decision, now) => {
+                FilterAction::Reject if may_change(tables, &tuple, decision, now) => {
                     return FlowAdmission::Drop(decision.drop_reason());
                 }
-                Action::Deny => return FlowAdmission::Drop(decision.drop_reason()),
-                Action::Reject => return FlowAdmission::Reject(decision.drop_reason()),
+                FilterAction::Deny => return FlowAdmission::Drop(decision.drop_reason()),
+                FilterAction::Reject => return FlowAdmission::Reject(decision.drop_reason()),
             }
         }
         recorder.note(|notes| notes.reached = PacketStage::Table);
@@ -534,7 +534,7 @@ impl Conntrack {
         bytes: &[u8],
     ) -> FlowAdmission {
         recorder.note(|notes| notes.reached = PacketStage::Flow);
-        let quote = Quote::parse(bytes, packet.headers).filter(|quote| quote.src == packet.headers.dst);
+        let quote = QuotedPacket::parse(bytes, packet.headers).filter(|quote| quote.src == packet.headers.dst);
         let Some((key, quoted_seq)) = quote.as_ref().and_then(quoted_flow) else {
             return FlowAdmission::Drop(DropReason::IcmpUnrelated);
         };
@@ -588,7 +588,7 @@ fn echo_ports(kind: u8, id: u16) -> Option<(u16, u16)> {
 }
 
 /// The flow a quote belongs to, and its TCP sequence number.
-fn quoted_flow(quote: &Quote) -> Option<(FlowKey, Option<u32>)> {
+fn quoted_flow(quote: &QuotedPacket) -> Option<(FlowKey, Option<u32>)> {
     let (ports, seq) = match quote.transport {
         QuotedTransport::Tcp { src_port, dst_port, seq } => ((src_port, dst_port), Some(seq)),
         QuotedTransport::Udp { src_port, dst_port } | QuotedTransport::Sctp { src_port, dst_port } => {
@@ -660,10 +660,11 @@ fn recheck<R: DecisionRecorder>(
         return Err(FlowAdmission::PendingLabels(of.of(&tuple)));
     }
     match decision.action {
-        Action::Allow => entry.revision = packet.tables.revision,
-        Action::Deny | Action::Reject if entry.restored && may_change(packet.tables, &tuple, decision, now) => {}
-        Action::Deny => return Err(FlowAdmission::Drop(DropReason::PolicyRevoked)),
-        Action::Reject => return Err(FlowAdmission::Reject(DropReason::PolicyRevoked)),
+        FilterAction::Allow => entry.revision = packet.tables.revision,
+        FilterAction::Deny | FilterAction::Reject
+            if entry.restored && may_change(packet.tables, &tuple, decision, now) => {}
+        FilterAction::Deny => return Err(FlowAdmission::Drop(DropReason::PolicyRevoked)),
+        FilterAction::Reject => return Err(FlowAdmission::Reject(DropReason::PolicyRevoked)),
     }
     recorder.note(|notes| notes.reached = PacketStage::Flow);
     if let Some(peer) = packet.peer {

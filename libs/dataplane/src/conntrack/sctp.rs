@@ -3,7 +3,7 @@
 //! An INIT begins one. A further path of a multi-homed association begins with a HEARTBEAT, and gets a flow only if the filter allows
 //! both directions. Otherwise the far end of an association that a policy has cut could open it again.
 
-use overlay_wire::packet::Sctp;
+use overlay_wire::packet::SctpHeader;
 
 use super::tcp::{FlowDirection, TCP_BYTES};
 
@@ -28,17 +28,17 @@ pub(crate) struct SctpTrack {
 }
 
 /// Whether the sender of a packet has the association. The other chunks are also sent by an end that keeps no state.
-pub(crate) fn is_associated(sctp: &Sctp) -> bool {
-    !sctp.is_last() && !matches!(sctp.chunk, Sctp::INIT | Sctp::INIT_ACK | Sctp::ERROR)
+pub(crate) fn is_associated(sctp: &SctpHeader) -> bool {
+    !sctp.is_last() && !matches!(sctp.chunk, SctpHeader::INIT | SctpHeader::INIT_ACK | SctpHeader::ERROR)
 }
 
 /// Notes the tag of a packet from end 0 or 1, and returns whether the packet ends the association. Its receiver ignores one with
 /// a wrong tag, so that ends nothing here either.
-pub(crate) fn ends_association(tags: &mut VerificationTags, sctp: &Sctp, from: usize) -> bool {
+pub(crate) fn ends_association(tags: &mut VerificationTags, sctp: &SctpHeader, from: usize) -> bool {
     if is_associated(sctp) {
         tags[from] = sctp.tag;
     }
-    let expected = tags[if sctp.chunk_flags & Sctp::REFLECTED == 0 { from } else { 1 - from }];
+    let expected = tags[if sctp.chunk_flags & SctpHeader::REFLECTED == 0 { from } else { 1 - from }];
     sctp.is_last() && (expected == 0 || expected == sctp.tag)
 }
 
@@ -47,7 +47,7 @@ impl SctpTrack {
         Self { state, tags: [0; 2] }
     }
 
-    pub(crate) fn packet(&mut self, sctp: &Sctp, direction: FlowDirection) {
+    pub(crate) fn packet(&mut self, sctp: &SctpHeader, direction: FlowDirection) {
         if ends_association(&mut self.tags, sctp, direction as usize) {
             self.state = SctpState::Closed;
         } else if self.state == SctpState::Opening && direction == FlowDirection::Reply && is_associated(sctp) {

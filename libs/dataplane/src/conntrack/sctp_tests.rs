@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::icmp::{IcmpError, build_error};
-use overlay_wire::packet::{Headers, Sctp};
+use overlay_wire::packet::{Headers, SctpHeader};
 
 use super::key::KEY_BYTES;
 use super::tcp::TCP_BYTES;
@@ -21,15 +21,17 @@ const SENT: Verdict = Verdict::Forward(H2);
 
 /// A sends the tag 11, and B the tag 22.
 fn from_a(world: &mut World, chunk: u8) -> Verdict {
-    world.out(&mut sctp(A, B, chunk, if chunk == Sctp::INIT { 0 } else { 11 }))
+    world.out(&mut sctp(A, B, chunk, if chunk == SctpHeader::INIT { 0 } else { 11 }))
 }
 
 fn from_b(world: &mut World, chunk: u8) -> Verdict {
-    world.from(H2, &mut sctp(B, A, chunk, if chunk == Sctp::INIT { 0 } else { 22 }))
+    world.from(H2, &mut sctp(B, A, chunk, if chunk == SctpHeader::INIT { 0 } else { 22 }))
 }
 
 fn associated(mut world: World) -> World {
-    for (request, answer) in [(Sctp::INIT, Sctp::INIT_ACK), (Sctp::COOKIE_ECHO, Sctp::COOKIE_ACK)] {
+    for (request, answer) in
+        [(SctpHeader::INIT, SctpHeader::INIT_ACK), (SctpHeader::COOKIE_ECHO, SctpHeader::COOKIE_ACK)]
+    {
         assert_eq!((from_a(&mut world, request), from_b(&mut world, answer)), (SENT, Verdict::Deliver));
     }
     world
@@ -57,27 +59,27 @@ fn association_has_ports_and_admits_no_other() {
     let mut world = associated(World::new(OUT));
     assert_eq!(world.flows()[0].tuple.to_string(), "sctp 10.42.1.5:5000 -> 10.42.2.5:900");
     let other = "10.42.1.5:5001";
-    assert_eq!(world.from(H2, &mut sctp(B, other, Sctp::DATA, 22)), NO_FLOW);
-    assert_eq!(world.from(H2, &mut sctp(B, other, Sctp::INIT, 0)), Verdict::Drop(DropReason::PolicyDefault));
-    assert_eq!(world.out(&mut sctp(other, B, Sctp::INIT, 7)), NO_FLOW, "an INIT has no tag");
+    assert_eq!(world.from(H2, &mut sctp(B, other, SctpHeader::DATA, 22)), NO_FLOW);
+    assert_eq!(world.from(H2, &mut sctp(B, other, SctpHeader::INIT, 0)), Verdict::Drop(DropReason::PolicyDefault));
+    assert_eq!(world.out(&mut sctp(other, B, SctpHeader::INIT, 7)), NO_FLOW, "an INIT has no tag");
 }
 
 #[test]
 fn idle_association_stays_and_half_a_handshake_does_not() {
     let mut world = associated(World::new(OUT));
-    world.out(&mut sctp("10.42.1.5:5001", B, Sctp::INIT, 0));
-    assert_eq!(world.from(H2, &mut sctp(B, "10.42.1.5:5001", Sctp::INIT_ACK, 1)), Verdict::Deliver);
+    world.out(&mut sctp("10.42.1.5:5001", B, SctpHeader::INIT, 0));
+    assert_eq!(world.from(H2, &mut sctp(B, "10.42.1.5:5001", SctpHeader::INIT_ACK, 1)), Verdict::Deliver);
     assert_eq!(states(&world), [FlowState::Established, FlowState::Replied]);
     world.advance(31);
     assert_eq!(states(&world), [FlowState::Established]);
     world.advance(23 * 3600);
-    assert_eq!(from_b(&mut world, Sctp::HEARTBEAT), Verdict::Deliver);
+    assert_eq!(from_b(&mut world, SctpHeader::HEARTBEAT), Verdict::Deliver);
 }
 
 #[test]
 fn last_chunk_with_the_right_tag_ends_the_flow() {
-    for chunk in [Sctp::ABORT, Sctp::SHUTDOWN_COMPLETE] {
-        for (flags, right, wrong) in [(0, 22, 11), (Sctp::REFLECTED, 11, 22)] {
+    for chunk in [SctpHeader::ABORT, SctpHeader::SHUTDOWN_COMPLETE] {
+        for (flags, right, wrong) in [(0, 22, 11), (SctpHeader::REFLECTED, 11, 22)] {
             let mut world = associated(World::new(OUT));
             for (tag, state) in [(wrong, FlowState::Established), (right, FlowState::Closed)] {
                 let mut last = sctp(B, A, chunk, tag);
@@ -93,8 +95,8 @@ fn last_chunk_with_the_right_tag_ends_the_flow() {
 #[test]
 fn ports_of_a_closed_association_serve_the_next_at_once() {
     let mut world = associated(World::new(OUT));
-    from_a(&mut world, Sctp::ABORT);
-    assert_eq!(from_b(&mut world, Sctp::INIT), Verdict::Drop(DropReason::PolicyDefault));
+    from_a(&mut world, SctpHeader::ABORT);
+    assert_eq!(from_b(&mut world, SctpHeader::INIT), Verdict::Drop(DropReason::PolicyDefault));
     assert_eq!(states(&associated(world)), [FlowState::Established]);
 }
 
@@ -107,8 +109,8 @@ fn association_that_a_policy_cut_is_not_reopened_by_the_far_end() {
     {
         let mut world = associated(world);
         world.set_policy(IN);
-        assert_eq!(from_a(&mut world, Sctp::DATA), revoked);
-        for chunk in [Sctp::DATA, Sctp::HEARTBEAT, Sctp::COOKIE_ECHO] {
+        assert_eq!(from_a(&mut world, SctpHeader::DATA), revoked);
+        for chunk in [SctpHeader::DATA, SctpHeader::HEARTBEAT, SctpHeader::COOKIE_ECHO] {
             assert_eq!((from_b(&mut world, chunk), from_a(&mut world, chunk)), (later, later));
         }
     }
@@ -117,27 +119,30 @@ fn association_that_a_policy_cut_is_not_reopened_by_the_far_end() {
 #[test]
 fn further_path_opens_only_where_both_directions_are_allowed() {
     let mut world = World::new("default members");
-    assert_eq!(from_b(&mut world, Sctp::DATA), NO_FLOW);
-    assert_eq!((from_b(&mut world, Sctp::HEARTBEAT), from_a(&mut world, Sctp::DATA)), (Verdict::Deliver, SENT));
-    assert_eq!(from_b(&mut World::new(IN), Sctp::HEARTBEAT), NO_FLOW);
+    assert_eq!(from_b(&mut world, SctpHeader::DATA), NO_FLOW);
+    assert_eq!(
+        (from_b(&mut world, SctpHeader::HEARTBEAT), from_a(&mut world, SctpHeader::DATA)),
+        (Verdict::Deliver, SENT)
+    );
+    assert_eq!(from_b(&mut World::new(IN), SctpHeader::HEARTBEAT), NO_FLOW);
 }
 
 #[test]
 fn init_against_an_association_needs_its_own_permission() {
     let mut world = associated(World::new(OUT));
-    assert_eq!(from_b(&mut world, Sctp::INIT), Verdict::Drop(DropReason::PolicyDefault));
-    assert_eq!((from_a(&mut world, Sctp::INIT), from_b(&mut world, Sctp::DATA)), (SENT, Verdict::Deliver));
+    assert_eq!(from_b(&mut world, SctpHeader::INIT), Verdict::Drop(DropReason::PolicyDefault));
+    assert_eq!((from_a(&mut world, SctpHeader::INIT), from_b(&mut world, SctpHeader::DATA)), (SENT, Verdict::Deliver));
     world.set_policy("allow 132 from any to any");
-    assert_eq!(from_b(&mut world, Sctp::INIT), Verdict::Deliver);
+    assert_eq!(from_b(&mut world, SctpHeader::INIT), Verdict::Deliver);
     assert_eq!(world.flows()[0].tuple.src_port, 900);
 }
 
 #[test]
 fn inits_that_cross_make_one_association() {
     let mut world = World::new(OUT);
-    assert_eq!((from_a(&mut world, Sctp::INIT), from_b(&mut world, Sctp::INIT)), (SENT, Verdict::Deliver));
-    from_a(&mut world, Sctp::INIT_ACK);
-    from_b(&mut world, Sctp::COOKIE_ECHO);
+    assert_eq!((from_a(&mut world, SctpHeader::INIT), from_b(&mut world, SctpHeader::INIT)), (SENT, Verdict::Deliver));
+    from_a(&mut world, SctpHeader::INIT_ACK);
+    from_b(&mut world, SctpHeader::COOKIE_ECHO);
     assert_eq!(states(&world), [FlowState::Established]);
 }
 
@@ -145,7 +150,7 @@ fn inits_that_cross_make_one_association() {
 fn icmp_error_passes_only_with_the_ports_of_an_association() {
     let mut world = associated(World::new(OUT));
     for (from, verdict) in [(A, Verdict::Deliver), ("10.42.1.5:5001", Verdict::Drop(DropReason::IcmpUnrelated))] {
-        let (data, mut error) = (sctp(from, B, Sctp::DATA, 11), [0; 576]);
+        let (data, mut error) = (sctp(from, B, SctpHeader::DATA, 11), [0; 576]);
         let too_big = IcmpError::TooBig { mtu: 1300 };
         let len = build_error(&data, &Headers::parse(&data).unwrap(), ip("10.42.2.1"), too_big, &mut error);
         assert_eq!(world.from(H2, &mut error[..len]), verdict);
@@ -155,15 +160,15 @@ fn icmp_error_passes_only_with_the_ports_of_an_association() {
 #[test]
 fn rejected_init_gets_an_abort() {
     let mut world = World::new("reject 132 from any to any");
-    assert_eq!(from_a(&mut world, Sctp::INIT), Verdict::DropWithReply(DropReason::PolicyReject));
-    assert_eq!(world.reply_headers().sctp().map(|it| (it.chunk, it.dst_port)), Some((Sctp::ABORT, 5000)));
+    assert_eq!(from_a(&mut world, SctpHeader::INIT), Verdict::DropWithReply(DropReason::PolicyReject));
+    assert_eq!(world.reply_headers().sctp().map(|it| (it.chunk, it.dst_port)), Some((SctpHeader::ABORT, 5000)));
 }
 
 #[test]
 fn saved_association_comes_back_with_its_tags() {
     let mut world = restored(&saved(&associated(World::new(OUT))));
-    assert_eq!(world.out(&mut sctp("10.42.1.5:5001", B, Sctp::DATA, 11)), NO_FLOW);
-    assert_eq!(world.from(H2, &mut sctp(B, A, Sctp::ABORT, 23)), Verdict::Deliver);
+    assert_eq!(world.out(&mut sctp("10.42.1.5:5001", B, SctpHeader::DATA, 11)), NO_FLOW);
+    assert_eq!(world.from(H2, &mut sctp(B, A, SctpHeader::ABORT, 23)), Verdict::Deliver);
     assert_eq!(states(&world), [FlowState::Established]);
 }
 
@@ -174,8 +179,8 @@ fn association_saved_without_ports_is_picked_up_in_its_direction() {
     flows[FLOW_BYTES - TCP_BYTES..].fill(0);
     let mut world = restored(&flows);
     world.advance(35);
-    assert_eq!(from_b(&mut world, Sctp::HEARTBEAT), Verdict::Deliver);
+    assert_eq!(from_b(&mut world, SctpHeader::HEARTBEAT), Verdict::Deliver);
     world.advance(3600);
-    assert_eq!(from_a(&mut world, Sctp::DATA), SENT);
+    assert_eq!(from_a(&mut world, SctpHeader::DATA), SENT);
     assert_eq!(Vec::from_iter(world.flows().iter().map(|flow| flow.tuple.src_port)), [5000]);
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use overlay_wire::icmp::Quote;
+use overlay_wire::icmp::QuotedPacket;
 use overlay_wire::packet::{Headers, Transport};
 use parking_lot::Mutex;
 
@@ -60,7 +60,7 @@ impl Conntrack {
 fn key_of(headers: &Headers, bytes: &[u8]) -> Option<FlowKey> {
     let ports = match &headers.transport {
         Transport::Icmp(icmp) if icmp.is_error => {
-            return Quote::parse(bytes, headers).as_ref().and_then(quoted_flow).map(|(key, _)| key);
+            return QuotedPacket::parse(bytes, headers).as_ref().and_then(quoted_flow).map(|(key, _)| key);
         }
         Transport::Tcp(tcp) => (tcp.src_port, tcp.dst_port),
         Transport::Udp(udp) => (udp.src_port, udp.dst_port),

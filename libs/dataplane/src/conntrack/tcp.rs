@@ -9,7 +9,7 @@ mod exchange;
 mod saved;
 mod shared;
 
-use overlay_wire::packet::{Tcp, TcpFlags};
+use overlay_wire::packet::{TcpFlags, TcpHeader};
 
 use crate::reason::DropReason;
 use exchange::RequestProgress;
@@ -88,7 +88,7 @@ impl TcpSide {
         self.marks & mark != 0
     }
 
-    fn open(tcp: &Tcp, end: u32) -> Self {
+    fn open(tcp: &TcpHeader, end: u32) -> Self {
         let marks = if tcp.window_scale.is_some() { Self::OFFERED_SCALE } else { 0 };
         Self {
             start: tcp.seq,
@@ -162,13 +162,13 @@ pub(crate) fn flags_are_valid(flags: TcpFlags) -> bool {
 
 /// The sequence number that follows a segment.
 #[inline]
-fn segment_end(tcp: &Tcp, payload_len: u32) -> u32 {
+fn segment_end(tcp: &TcpHeader, payload_len: u32) -> u32 {
     tcp.seq.wrapping_add(payload_len).wrapping_add(u32::from(tcp.flags.syn())).wrapping_add(u32::from(tcp.flags.fin()))
 }
 
 impl TcpTrack {
     /// A connection opened by a SYN.
-    pub(crate) fn open(tcp: &Tcp, payload_len: u32) -> Self {
+    pub(crate) fn open(tcp: &TcpHeader, payload_len: u32) -> Self {
         let side = TcpSide::open(tcp, segment_end(tcp, payload_len));
         Self {
             sides: [side, TcpSide::default()],
@@ -185,7 +185,7 @@ impl TcpTrack {
     }
 
     /// A connection found in mid-stream; its windows stay unknown, so it is judged liberally.
-    pub(crate) fn pick_up(tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> Self {
+    pub(crate) fn pick_up(tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> Self {
         let mut track = Self {
             sides: [TcpSide::default(); 2],
             state: TcpState::Established,
@@ -203,7 +203,7 @@ impl TcpTrack {
     }
 
     /// Judges a segment whose flags are valid and, if it belongs, updates the state.
-    pub(crate) fn segment(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
+    pub(crate) fn segment(&mut self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         let flags = tcp.flags;
         if flags.rst() {
             return self.reset(tcp, direction);
@@ -240,7 +240,7 @@ impl TcpTrack {
         TcpVerdict::Pass
     }
 
-    fn syn(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
+    fn syn(&mut self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         if self.uncertain && matches!(self.state, TcpState::Established | TcpState::FinWait) {
             return TcpVerdict::Reopen;
         }
@@ -278,7 +278,7 @@ impl TcpTrack {
         }
     }
 
-    fn syn_ack(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
+    fn syn_ack(&mut self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         let known = self.sides[direction as usize];
         match (self.state, direction) {
             (TcpState::SynSent, FlowDirection::Reply) => {
@@ -334,7 +334,7 @@ impl TcpTrack {
         }
     }
 
-    fn reset(&mut self, tcp: &Tcp, direction: FlowDirection) -> TcpVerdict {
+    fn reset(&mut self, tcp: &TcpHeader, direction: FlowDirection) -> TcpVerdict {
         let sender = self.sides[direction as usize];
         let receiver = self.sides[direction.opposite() as usize];
         if self.state == TcpState::SynSent {
@@ -365,7 +365,7 @@ impl TcpTrack {
 
     /// Whether a segment lies within van Rooij's four bounds.
     #[inline]
-    fn in_window(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
+    fn in_window(&self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
         if self.liberal || sender.max_window == 0 {
@@ -386,7 +386,7 @@ impl TcpTrack {
     /// Whether an out-of-window segment is a bare acknowledgement that was overtaken by more than a window. This
     /// happens to the last segment of a handshake when data is handled on another core. Such a segment carries nothing
     /// new and is harmless. With data or FIN it would be the attack of RFC 5961, section 5.
-    fn is_late_ack(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
+    fn is_late_ack(&self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
         let is_recent = |number: u32, end: u32| !before(number, end.wrapping_sub(LATE_ACK_WINDOW));
@@ -401,7 +401,7 @@ impl TcpTrack {
 
     /// Updates both sides from a genuine segment.
     #[inline]
-    fn update(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) {
+    fn update(&mut self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) {
         let end = segment_end(tcp, payload_len);
         let (originals, replies) = self.sides.split_at_mut(1);
         let (sender, receiver) = match direction {
@@ -441,7 +441,7 @@ impl TcpTrack {
 
     /// Advances the state for an in-window segment.
     #[inline]
-    fn advance(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) {
+    fn advance(&mut self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) {
         let (own, other) = (direction as usize, direction.opposite() as usize);
         if self.state == TcpState::SynReceived && (direction == FlowDirection::Original || self.simultaneous) {
             self.state = TcpState::Established;
@@ -490,7 +490,7 @@ impl TcpTrack {
 
 /// The acknowledgement a segment makes; one without ACK repeats the last.
 #[inline]
-fn acknowledged(tcp: &Tcp, receiver: &TcpSide) -> u32 {
+fn acknowledged(tcp: &TcpHeader, receiver: &TcpSide) -> u32 {
     // Some stacks send RST with ACK set and nothing acknowledged.
     if !tcp.flags.ack() || (tcp.flags.rst() && tcp.ack == 0) { receiver.end } else { tcp.ack }
 }

@@ -82,7 +82,7 @@ pub(super) mod tests {
     const A_HOST: &str = "192.0.2.2";
 
     fn choose(world: &mut World, container: &str, gateway: EgressGateway) {
-        let exit = Arc::new(edge::Exit { except: vec![prefix("203.0.113.0/24")], ..edge::Exit::default() });
+        let exit = Arc::new(edge::EgressSpec { except: vec![prefix("203.0.113.0/24")], ..edge::EgressSpec::default() });
         let route = EgressRoute { rule: "mail".into(), exit: Arc::clone(&exit), address: ip("192.0.2.90"), gateway };
         world.tables.egress = EgressTable {
             chosen: [(ip(container), vec![route])].into(),

@@ -7,7 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_wire::kubernetes::policy::{Party, Policy, PolicyChanges, PolicyDirection, PolicyTables, SelectableNode};
+use overlay_wire::kubernetes::policy::{
+    KubernetesPolicy, PolicyChanges, PolicyDirection, PolicyPeer, PolicyTables, SelectableNode,
+};
 
 use super::ends::HistoryEnd;
 use super::interleave::interleave_by_owner;
@@ -57,7 +59,7 @@ pub struct NodeDryRun {
 #[must_use]
 pub fn try_policies(
     tables: &PolicyTables,
-    mut policies: BTreeMap<String, Option<Policy>>,
+    mut policies: BTreeMap<String, Option<KubernetesPolicy>>,
     nodes: BTreeMap<String, SelectableNode>,
     flows: Vec<RememberedFlow>,
 ) -> NodeDryRun {
@@ -193,8 +195,8 @@ impl LearnedNames for FixedNames {
 }
 
 /// The domains that policies have. A pattern with `*` matches itself, so it can stand for a name.
-fn domains<'a>(policies: impl Iterator<Item = &'a Policy>) -> FixedNames {
+fn domains<'a>(policies: impl Iterator<Item = &'a KubernetesPolicy>) -> FixedNames {
     let parties = policies.flat_map(|policy| policy.egress.iter().flatten()).flat_map(|rule| &rule.parties);
-    let domains = parties.filter_map(|party| if let Party::Domain(name) = party { Some(name) } else { None });
+    let domains = parties.filter_map(|party| if let PolicyPeer::Domain(name) = party { Some(name) } else { None });
     FixedNames(domains.collect::<BTreeSet<_>>().into_iter().cloned().collect())
 }

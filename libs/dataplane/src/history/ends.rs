@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{NamedPort, ObjectLabels, Pod, PolicyProtocol};
-use overlay_wire::policy::Protocol;
-use overlay_wire::policy::recorded::{RecordedEnd, RecordedPod, Role};
+use overlay_wire::policy::RuleProtocol;
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedPod};
 
 use super::table::fingerprint;
 use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner};
@@ -108,8 +108,8 @@ pub(super) fn describe(pod_policy: [&CompiledPodPolicy; 2], address: IpAddr) -> 
     let (pod, namespace_labels, host) = match knowing.owner(address) {
         EndOwner::OwnPod(pod, namespace_labels) => (pod, namespace_labels, OWN_NODE),
         EndOwner::OtherPod(pod, namespace_labels) => (pod, namespace_labels, ""),
-        EndOwner::Unknown => return Some(RecordedEnd::at(Role::Container, address)),
-        EndOwner::Address => return Some(RecordedEnd::at(Role::Machine, address)),
+        EndOwner::Unknown => return Some(RecordedEnd::at(RecordedEndKind::Container, address)),
+        EndOwner::Address => return Some(RecordedEnd::at(RecordedEndKind::Machine, address)),
         EndOwner::Exempt => return None,
     };
 
@@ -120,7 +120,7 @@ pub(super) fn describe(pod_policy: [&CompiledPodPolicy; 2], address: IpAddr) -> 
         labels: pod.labels.clone(),
         ports: pod.ports.iter().map(|it| (it.name.clone(), it.protocol.number(), it.port)).collect(),
     }));
-    Some(RecordedEnd { pod, host: host.to_owned(), ..RecordedEnd::at(Role::Container, address) })
+    Some(RecordedEnd { pod, host: host.to_owned(), ..RecordedEnd::at(RecordedEndKind::Container, address) })
 }
 
 pub(super) fn is_own_pod(end: &RecordedEnd) -> bool {
@@ -128,7 +128,7 @@ pub(super) fn is_own_pod(end: &RecordedEnd) -> bool {
 }
 
 pub(super) fn is_unknown_pod(end: &RecordedEnd) -> bool {
-    end.role == Role::Container && end.pod.is_none()
+    end.role == RecordedEndKind::Container && end.pod.is_none()
 }
 
 /// The start of a pod's name that it shares with the rest of its workload, going by the labels that Kubernetes' controllers set.
@@ -152,7 +152,7 @@ pub(super) fn workload_stem(pod: &Pod) -> Option<&str> {
 pub fn describe_traffic(protocol: u8, port: u16) -> String {
     match PolicyProtocol::from_number(protocol) {
         Some(PolicyProtocol::Sctp) => format!("sctp/{port}"),
-        Some(PolicyProtocol::Tcp | PolicyProtocol::Udp) => format!("{}/{port}", Protocol::Number(protocol)),
-        None => Protocol::Number(protocol).to_string(),
+        Some(PolicyProtocol::Tcp | PolicyProtocol::Udp) => format!("{}/{port}", RuleProtocol::Number(protocol)),
+        None => RuleProtocol::Number(protocol).to_string(),
     }
 }

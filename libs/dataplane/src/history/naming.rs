@@ -6,8 +6,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{Recorded, RecordedEnd, RecordedFlow, Role};
-use overlay_wire::policy::{Action, Protocol, Rule, RuleOptions, Selector, domain, project};
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedFlow, RecordingData};
+use overlay_wire::policy::{FilterAction, FilterRule, RuleOptions, RuleProtocol, Selector, domain, project};
 
 /// The keys that usually say what a container is for, the most informative first.
 const ROLE_KEYS: [&str; 7] = ["proxy", "role", "app", "app.kubernetes.io/name", "component", "name", "tier"];
@@ -20,7 +20,7 @@ pub struct HostRecording {
     /// The host's name.
     pub host: String,
     /// Its flows.
-    pub recorded: Recorded,
+    pub recorded: RecordingData,
 }
 
 impl HostRecording {
@@ -50,12 +50,14 @@ impl<'a> SelectorChooser<'a> {
     /// The text of the narrowest selector that still fits after a container was created again. A server's domains need none.
     pub(super) fn selector(&self, end: &RecordedEnd) -> Option<String> {
         let candidates = match end.role {
-            Role::Container => self.of_container(end),
-            Role::Server if end.domains.iter().any(|name| domain::is_name(name)) => Vec::new(),
-            Role::Host | Role::Machine | Role::Server => vec![Selector::Prefix(Prefix::host(end.address))],
-            Role::Device => vec![Selector::Device(end.name.clone())],
-            Role::Anyone => vec![Selector::Any],
-            Role::Name => Vec::new(),
+            RecordedEndKind::Container => self.of_container(end),
+            RecordedEndKind::Server if end.domains.iter().any(|name| domain::is_name(name)) => Vec::new(),
+            RecordedEndKind::Host | RecordedEndKind::Machine | RecordedEndKind::Server => {
+                vec![Selector::Prefix(Prefix::host(end.address))]
+            }
+            RecordedEndKind::Device => vec![Selector::Device(end.name.clone())],
+            RecordedEndKind::Anyone => vec![Selector::Any],
+            RecordedEndKind::Name => Vec::new(),
         };
         candidates.into_iter().find(reads_back).map(|selector| selector.to_string())
     }
@@ -79,6 +81,7 @@ impl<'a> SelectorChooser<'a> {
 
 fn reads_back(selector: &Selector) -> bool {
     let (from, to, options) = (selector.clone(), Selector::Any, RuleOptions::default());
-    let rule = Rule { action: Action::Allow, protocol: Protocol::Any, ports: Vec::new(), from, to, options };
+    let rule =
+        FilterRule { action: FilterAction::Allow, protocol: RuleProtocol::Any, ports: Vec::new(), from, to, options };
     rule.to_string().parse() == Ok(rule)
 }

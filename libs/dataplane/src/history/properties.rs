@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedEnd, RecordedOutcome, Role};
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedOutcome, RecordingCoverage, RecordingData};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, Selector};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
@@ -27,7 +27,7 @@ const SERVERS: [(&str, &str, &str); 3] = [
 ];
 const PORTS: [u16; 2] = [53, 443];
 
-fn rule() -> impl Strategy<Value = Rule> {
+fn rule() -> impl Strategy<Value = FilterRule> {
     let sources = ["any", "role=web", "role=job", "10.42.1.7", "10.42.1.0/24", "host:h2"];
     let destinations = [
         "any",
@@ -111,18 +111,18 @@ fn works(world: &mut World, tuple: &FlowTuple, name: Option<&str>) -> bool {
 fn end(world: &World, source: IpAddr, address: IpAddr) -> RecordedEnd {
     let answers = world.tables.policy.learned_about(source, address);
     let Some((_, label)) = CONTAINERS.into_iter().find(|(it, _)| ip(it) == address) else {
-        let role = if world.tables.is_public(address) { Role::Server } else { Role::Machine };
+        let role = if world.tables.is_public(address) { RecordedEndKind::Server } else { RecordedEndKind::Machine };
         return RecordedEnd { domains: answers.asked, aliases: answers.aliases, ..RecordedEnd::at(role, address) };
     };
     let labels = label.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).into_iter().collect();
     let host = if label == "role=db" { "h2" } else { "h1" }.to_owned();
-    RecordedEnd { labels, host, ..RecordedEnd::at(Role::Container, address) }
+    RecordedEnd { labels, host, ..RecordedEnd::at(RecordedEndKind::Container, address) }
 }
 
 /// A recording that has both replicas, and then one call.
 fn recording(open: &World, tuple: &FlowTuple) -> [HostRecording; 1] {
-    let coverage = Coverage { is_detailed: true, ..Coverage::default() };
-    let mut recording = ActiveRecording::resume(Recorded { coverage, ..Recorded::default() });
+    let coverage = RecordingCoverage { is_detailed: true, ..RecordingCoverage::default() };
+    let mut recording = ActiveRecording::resume(RecordingData { coverage, ..RecordingData::default() });
     let replicas = FlowTuple { src: ip(CONTAINERS[0].0), dst: ip(CONTAINERS[1].0), dst_port: 1, ..*tuple };
     for tuple in [&replicas, tuple] {
         let (defaults, _) = BaselineFilters::of(&open.tables).judge(&open.tables, tuple, |_| false).unwrap();
@@ -141,10 +141,10 @@ proptest! {
     #[test]
     fn stricter_policy_permits_no_packet_and_no_query(before in policy(), added in rule(), index: Index) {
         let mut after = before.clone();
-        let allows = Vec::from_iter((0..before.rules.len()).filter(|it| before.rules[*it].action == Action::Allow));
+        let allows = Vec::from_iter((0..before.rules.len()).filter(|it| before.rules[*it].action == FilterAction::Allow));
         let removed = match added.action {
-            Action::Allow if allows.is_empty() => return Ok(()),
-            Action::Allow => Some(after.rules.remove(*index.get(&allows))),
+            FilterAction::Allow if allows.is_empty() => return Ok(()),
+            FilterAction::Allow => Some(after.rules.remove(*index.get(&allows))),
             _ => {
                 after.rules.insert(index.index(before.rules.len() + 1), added);
                 None
@@ -157,12 +157,12 @@ proptest! {
         let has_opened_dns = names.flat_map(|name| CONTAINERS[..3].iter().map(move |(it, _)| (*it, name))).any(|(it, name)| opens_dns(it, name));
         if has_opened_dns {
             // The exception in the reference: the last domain goes, and DNS was closed only as a side effect.
-            let may_need_names = |it: &Rule| it.action == Action::Allow && matches!(it.to, Selector::Prefix(_) | Selector::Host(_));
+            let may_need_names = |it: &FilterRule| it.action == FilterAction::Allow && matches!(it.to, Selector::Prefix(_) | Selector::Host(_));
             prop_assert!(removed.is_some_and(|it| matches!(it.to, Selector::Domain(_))), "{before}\n{after}");
             prop_assert!(after.default == DefaultPolicy::Deny || after.rules.iter().any(may_need_names), "{before}\n{after}");
         }
         // The other exception: a refusal by domain cannot stop a container that knows the address without DNS.
-        let refuses_domain = before.rules.iter().any(|it| it.action != Action::Allow && matches!(it.to, Selector::Domain(_)));
+        let refuses_domain = before.rules.iter().any(|it| it.action != FilterAction::Allow && matches!(it.to, Selector::Domain(_)));
         for (tuple, name) in calls() {
             let [before_works, after_works] = [&mut looser, &mut stricter].map(|world| {
                 let is_known = name.is_none_or(|name| !refuses_domain || is_answered(world, &tuple.src.to_string(), name));

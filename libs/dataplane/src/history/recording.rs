@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::DefaultPolicy;
-use overlay_wire::policy::recorded::{Circumstance, Coverage, Recorded, RecordedEnd, RecordedFlow, RecordedOutcome};
+use overlay_wire::policy::recorded::{
+    EndAttribute, RecordedEnd, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
+};
 
 use super::table::{FlowTable, RowLookup};
 use crate::conntrack::Conntrack;
@@ -135,9 +137,9 @@ fn kind_of(tuple: &FlowTuple) -> FlowTuple {
 impl ActiveRecording {
     /// Continues a saved recording, or begins one that has only its times.
     #[must_use]
-    pub fn resume(Recorded { coverage, ends, flows }: Recorded) -> Self {
+    pub fn resume(RecordingData { coverage, ends, flows }: RecordingData) -> Self {
         let mut recording = Self::default();
-        recording.table.recorded.coverage = Coverage { kinds: 0, ..coverage };
+        recording.table.recorded.coverage = RecordingCoverage { kinds: 0, ..coverage };
         for flow in flows {
             if let (Some(from), Some(to)) = (ends.get(flow.from as usize), ends.get(flow.to as usize)) {
                 let _ = recording.insert([from, to], flow);
@@ -148,12 +150,12 @@ impl ActiveRecording {
 
     /// All that it has.
     #[must_use]
-    pub fn recorded(&self) -> &Recorded {
+    pub fn recorded(&self) -> &RecordingData {
         &self.table.recorded
     }
 
     /// Its times and losses.
-    pub fn coverage_mut(&mut self) -> &mut Coverage {
+    pub fn coverage_mut(&mut self) -> &mut RecordingCoverage {
         &mut self.table.recorded.coverage
     }
 
@@ -279,7 +281,7 @@ impl DescribeOutcome {
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
             // Only a flow event can tell that the flow was opened too late.
-            (_, Self::Known(before)) if before.ends[1].circumstance == Some(Circumstance::Expired) => earlier,
+            (_, Self::Known(before)) if before.ends[1].circumstance == Some(EndAttribute::Expired) => earlier,
             (Self::Known(now), Self::Known(before)) if detail(now) < detail(before) => earlier,
             _ => self,
         }

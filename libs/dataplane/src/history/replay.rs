@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
+use overlay_wire::policy::recorded::{
+    ANY_PROTOCOL, EndAttribute, RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome,
+};
 
 use super::naming::{HostRecording, SelectorChooser};
 use super::{ChangeEffect, describe_traffic};
@@ -75,7 +77,8 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
     for recording in recordings {
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != RecordedOutcome::Refused) {
-            let verdict = if to.role == Role::Name { ReplayVerdict::Unanswered } else { ReplayVerdict::Refused };
+            let verdict =
+                if to.role == RecordedEndKind::Name { ReplayVerdict::Unanswered } else { ReplayVerdict::Refused };
             lines.insert(ChangeEffect::Forbidden, flow, to, &names, || verdict(flow.refused_by).describe(shadow, to));
         }
     }
@@ -111,7 +114,7 @@ impl ReplayVerdict {
         let decider =
             |index: Option<u32>| index.and_then(rule).unwrap_or_else(|| format!("default {}", policy.default));
         match self {
-            Self::Refused(index) if to.circumstance == Some(Circumstance::Expired) => {
+            Self::Refused(index) if to.circumstance == Some(EndAttribute::Expired) => {
                 format!("{}; it was called after its answer had expired, which needs `renew`", decider(index))
             }
             Self::Passes(index) | Self::Refused(index) => decider(index),
@@ -146,8 +149,8 @@ impl<'a> FlowEvaluator<'a> {
             HashSet::<_>::from_iter(flows.map(|(_, [from, _])| container_key(from)))
         };
         // One whose names come from the host's servers, or that gets none from Docker, asks the other server by itself.
-        let mut with_own_resolver = sources(|to| to.circumstance == Some(Circumstance::OwnResolver));
-        let with_host_resolver = sources(|to| to.circumstance == Some(Circumstance::HostResolver));
+        let mut with_own_resolver = sources(|to| to.circumstance == Some(EndAttribute::OwnResolver));
+        let with_host_resolver = sources(|to| to.circumstance == Some(EndAttribute::HostResolver));
         let with_names = sources(|to| !to.domains.is_empty());
         with_own_resolver.retain(|key| with_names.contains(key) && !with_host_resolver.contains(key));
 
@@ -173,8 +176,8 @@ impl<'a> FlowEvaluator<'a> {
         let [source, destination] = keys.map(|key| &self.ends[&key]);
 
         let is_of_engine = match to.circumstance {
-            Some(Circumstance::HostResolver) => true,
-            Some(Circumstance::OwnResolver) => has_own_resolver,
+            Some(EndAttribute::HostResolver) => true,
+            Some(EndAttribute::OwnResolver) => has_own_resolver,
             _ => false,
         };
         if is_of_engine
@@ -202,13 +205,15 @@ impl<'a> FlowEvaluator<'a> {
         };
         let index = if let DecidedBy::Rule(index) = decision.by { Some(index) } else { None };
         match decision.by {
-            DecidedBy::Labels { rule, .. } if to.role != Role::Name => ReplayVerdict::Unknown(MissingFact::Match(rule)),
-            _ if !decision.allows() && to.role != Role::Name => ReplayVerdict::Refused(index),
+            DecidedBy::Labels { rule, .. } if to.role != RecordedEndKind::Name => {
+                ReplayVerdict::Unknown(MissingFact::Match(rule))
+            }
+            _ if !decision.allows() && to.role != RecordedEndKind::Name => ReplayVerdict::Refused(index),
             _ if lookups.contains(&LookupVerdict::Undecided) => ReplayVerdict::Unknown(MissingFact::Query),
             _ if has_own_resolver && lookups.contains(&LookupVerdict::Watched) => {
                 ReplayVerdict::Unknown(MissingFact::Resolver)
             }
-            _ => ReplayVerdict::Passes(index.filter(|_| to.role != Role::Name)),
+            _ => ReplayVerdict::Passes(index.filter(|_| to.role != RecordedEndKind::Name)),
         }
     }
 }
@@ -257,15 +262,15 @@ const QUERY: &str = "dns";
 
 fn shown(end: &RecordedEnd, namer: &SelectorChooser<'_>) -> String {
     match (end.role, namer.selector(end)) {
-        (Role::Container, Some(selector)) if !selector.starts_with("net:") => selector,
-        (Role::Container | Role::Host, _) if !end.name.is_empty() => end.name.clone(),
+        (RecordedEndKind::Container, Some(selector)) if !selector.starts_with("net:") => selector,
+        (RecordedEndKind::Container | RecordedEndKind::Host, _) if !end.name.is_empty() => end.name.clone(),
         (_, selector) => selector.unwrap_or_else(|| end.address.to_string()),
     }
 }
 
 fn traffic(flow: &RecordedFlow, to: &RecordedEnd) -> String {
     match flow.protocol {
-        _ if to.role == Role::Name => QUERY.to_owned(),
+        _ if to.role == RecordedEndKind::Name => QUERY.to_owned(),
         ANY_PROTOCOL => "any".to_owned(),
         protocol => describe_traffic(protocol, flow.port),
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
+use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Selector, domain, project};
 
 use self::file::{LineAuthor, NeededExceptions, PresentFile};
@@ -156,7 +156,8 @@ fn collect(
             let destination = selectors[flow.to as usize].as_deref();
             let verdict = of_rest.decide(flow, ends);
             // Strangers are refused all the time.
-            let is_own = matches!(from.role, Role::Container | Role::Host | Role::Device);
+            let is_own =
+                matches!(from.role, RecordedEndKind::Container | RecordedEndKind::Host | RecordedEndKind::Device);
             if flow.fate == RecordedOutcome::Refused && !(is_missing && is_own) || verdict == ReplayVerdict::Unneeded {
                 continue;
             }
@@ -188,10 +189,10 @@ fn collect(
                 lines.warn(format!(
                     "{source} has its own DNS server, but the host's servers answer for the names in rules."
                 ));
-            } else if to.circumstance == Some(Circumstance::OwnResolver) {
+            } else if to.circumstance == Some(EndAttribute::OwnResolver) {
                 lines.warn(format!("{source} queries a DNS server directly, so any name can still get out."));
             }
-            if flow.fate == RecordedOutcome::Needed && from.role == Role::Host {
+            if flow.fate == RecordedOutcome::Needed && from.role == RecordedEndKind::Host {
                 add_checks(&mut lines, flow, ends, destination, &around.hosts);
             }
             lines.insert(flow, ends, source, destination, scope);
@@ -213,7 +214,7 @@ fn add_checks(
         return lines.warn("Health checks are allowed only from the hosts that ran their containers.".to_owned());
     }
     for (name, address) in of_family {
-        let host = RecordedEnd { name: name.clone(), ..RecordedEnd::at(Role::Host, *address) };
+        let host = RecordedEnd { name: name.clone(), ..RecordedEnd::at(RecordedEndKind::Host, *address) };
         lines.insert(flow, [&host, to], &Prefix::host(*address).to_string(), destination, SuggestionScope::Cluster);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::hash::{Hash, Hasher as _};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{Recorded, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedFlow, RecordingData};
 use siphasher::sip::SipHasher13;
 
 /// The approximate memory of an end and of each of its texts, without the text itself.
@@ -17,7 +17,7 @@ const TEXT_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct FlowTable {
-    pub(super) recorded: Recorded,
+    pub(super) recorded: RecordingData,
     /// The indexes of ends, by the fingerprint of what tells them apart.
     end_indexes: HashMap<u64, u32>,
     end_bytes: usize,
@@ -131,7 +131,7 @@ fn identity(end: &RecordedEnd) -> u64 {
         circumstance,
         pod,
     } = end;
-    let own = (!end.is_one_of_many()).then(|| (address, (*role == Role::Device).then_some(name)));
+    let own = (!end.is_one_of_many()).then(|| (address, (*role == RecordedEndKind::Device).then_some(name)));
     let networks = Vec::from_iter(siblings.iter().map(|(_, network)| network));
     fingerprint(&(
         (role, address.is_ipv4(), own, host, network, labels),

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyChanges, PolicyRule,
-    PolicyTables, Ports, Requirement, RuleAction, SelectableNode, Tier, Workload,
+    KubernetesPolicy, LabelOperator, LabelRequirement, LabelSelector, NamespaceSelector, ObjectLabels, Pod, PodSet,
+    PolicyChanges, PolicyPeer, PolicyPorts, PolicyRule, PolicyTables, PolicyTier, RuleAction, SelectableNode, Workload,
 };
 
 use super::*;
@@ -50,20 +50,24 @@ fn pod(name: &str, pairs: &[(&str, &str)]) -> Pod {
 }
 
 fn selector(key: &str, value: &str) -> LabelSelector {
-    LabelSelector(vec![Requirement { key: key.into(), operator: Operator::In, values: BTreeSet::from([value.into()]) }])
+    LabelSelector(vec![LabelRequirement {
+        key: key.into(),
+        operator: LabelOperator::In,
+        values: BTreeSet::from([value.into()]),
+    }])
 }
 
 fn app(name: &str) -> PodSet {
-    PodSet { namespaces: Namespaces::Named("shop".into()), pods: selector("app", name) }
+    PodSet { namespaces: NamespaceSelector::Named("shop".into()), pods: selector("app", name) }
 }
 
-fn allowing(parties: Vec<Party>) -> Option<Vec<PolicyRule>> {
-    Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![Ports::All] }])
+fn allowing(parties: Vec<PolicyPeer>) -> Option<Vec<PolicyRule>> {
+    Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![PolicyPorts::All] }])
 }
 
-fn ingress(name: &str, parties: Vec<Party>) -> Policy {
-    Policy {
-        tier: Tier::Namespace,
+fn ingress(name: &str, parties: Vec<PolicyPeer>) -> KubernetesPolicy {
+    KubernetesPolicy {
+        tier: PolicyTier::Namespace,
         subject: app(name),
         egress: None,
         ingress: allowing(parties),
@@ -72,12 +76,12 @@ fn ingress(name: &str, parties: Vec<Party>) -> Policy {
     }
 }
 
-fn egress(name: &str, parties: Vec<Party>) -> Policy {
-    Policy { egress: allowing(parties), ingress: None, ..ingress(name, Vec::new()) }
+fn egress(name: &str, parties: Vec<PolicyPeer>) -> KubernetesPolicy {
+    KubernetesPolicy { egress: allowing(parties), ingress: None, ..ingress(name, Vec::new()) }
 }
 
-fn audited(policy: Policy) -> Policy {
-    Policy { audit: true, ..policy }
+fn audited(policy: KubernetesPolicy) -> KubernetesPolicy {
+    KubernetesPolicy { audit: true, ..policy }
 }
 
 impl Node {
@@ -114,7 +118,7 @@ impl Node {
         self.world.tables.revision += 1;
     }
 
-    fn apply(&mut self, key: &str, policy: Policy) {
+    fn apply(&mut self, key: &str, policy: KubernetesPolicy) {
         self.tables.apply(PolicyChanges { policies: [(key.into(), Some(policy))].into(), ..Default::default() });
         self.rebuild();
     }
@@ -146,13 +150,13 @@ impl Node {
         self.step();
     }
 
-    fn report(&mut self, key: &str, policy: Option<Policy>) -> NodeDryRun {
+    fn report(&mut self, key: &str, policy: Option<KubernetesPolicy>) -> NodeDryRun {
         self.step();
         let flows = self.observer.recall(self.world.now).flows;
         try_policies(&self.tables, [(key.into(), policy)].into(), BTreeMap::new(), flows)
     }
 
-    fn tried(&mut self, key: &str, policy: Option<Policy>) -> Vec<String> {
+    fn tried(&mut self, key: &str, policy: Option<KubernetesPolicy>) -> Vec<String> {
         let describe = |DryRunFinding { flow, effect, .. }| {
             format!("{effect:?} {} {} {} x{}", flow.from, flow.to, flow.tuple.dst_port, flow.connections)
         };
@@ -195,7 +199,7 @@ fn closing_policy_forbids_only_the_flows_that_it_does_not_allow() {
     for source in [WEB, WEB, SCANNER] {
         node.send(source, DB, 5432);
     }
-    let policy = ingress("db", vec![Party::Pods(app("scanner"))]);
+    let policy = ingress("db", vec![PolicyPeer::Pods(app("scanner"))]);
     assert_eq!(node.tried("shop/db", Some(policy.clone())), ["Forbidden shop/web-* shop/db 5432 x2"]);
     let report = node.report("shop/db", Some(audited(policy)));
     assert_eq!(report.findings[0].why, "NetworkPolicy shop/db isolates the pod, and no ingress rule allows it");
@@ -208,7 +212,7 @@ fn denied_flow_is_newly_allowed_only_if_both_gates_open() {
     node.apply("shop/web", egress("web", Vec::new()));
     assert!(matches!(node.send(WEB, DB, 5432), Verdict::Drop(_)));
     assert_eq!(node.tried("shop/web", None), ["Allowed shop/web-* shop/db 5432 x1"]);
-    let opened = node.report("shop/more", Some(egress("web", vec![Party::Pods(app("db"))])));
+    let opened = node.report("shop/more", Some(egress("web", vec![PolicyPeer::Pods(app("db"))])));
     assert_eq!(opened.findings[0].why, "NetworkPolicy shop/more, egress rule 1 allows it");
     node.apply("shop/db", ingress("db", Vec::new()));
     assert_eq!(node.tried("shop/web", None), [""; 0]);
@@ -245,8 +249,9 @@ fn ended_pod_counts_as_it_was_and_its_namespace_as_it_is() {
     node.pods.insert(ip(SCANNER), pod("heir", &[("app", "heir")]));
     node.tables.namespaces.insert("shop".into(), Arc::new(labels(&[("team", "blue")])));
     node.rebuild();
-    let team =
-        |name| Party::Pods(PodSet { namespaces: Namespaces::Selected(selector("team", name)), ..app("scanner") });
+    let team = |name| {
+        PolicyPeer::Pods(PodSet { namespaces: NamespaceSelector::Selected(selector("team", name)), ..app("scanner") })
+    };
     let forbidden = |node: &mut Node, name| node.tried("shop/db", Some(ingress("db", vec![team(name)])));
     assert_eq!(forbidden(&mut node, "blue"), [""; 0]);
     assert_eq!(forbidden(&mut node, "red"), ["Forbidden shop/scanner shop/db 5432 x1"]);
@@ -259,7 +264,7 @@ fn pods_of_one_workload_stay_apart_for_an_ip_block() {
     let mut node = Node::new("default members");
     node.send(WEB, DB, 5432);
     node.send(OTHER_WEB, DB, 5432);
-    let block = Party::Block { range: prefix("10.42.1.5/32"), except: Vec::new() };
+    let block = PolicyPeer::Block { range: prefix("10.42.1.5/32"), except: Vec::new() };
     let report = node.report("shop/db", Some(ingress("db", vec![block])));
     assert_eq!((report.findings.len(), report.findings[0].flow.tuple.src, report.unchanged), (1, ip(OTHER_WEB), 1));
 }
@@ -397,7 +402,7 @@ fn domain_rule_goes_by_the_names_that_the_source_had_learned() {
     node.send(WEB, "203.0.113.2", 443);
     // The other node knows whether its pod has learned such a name for this one.
     node.send(DB, WEB, 443);
-    let to = |name, domain: &str| Some(egress(name, vec![Party::Domain(domain.into())]));
+    let to = |name, domain: &str| Some(egress(name, vec![PolicyPeer::Domain(domain.into())]));
     assert_eq!(node.tried("shop/web", to("web", "*.example.com")), ["Forbidden shop/web-* 203.0.113.2 443 x1"]);
     assert_eq!(node.tried("shop/web", to("web", "example.com")).len(), 2);
     assert_eq!(node.tried("shop/db", to("db", "*.example.com")), [""; 0]);
@@ -408,7 +413,7 @@ fn domain_rule_goes_by_the_names_that_the_source_had_learned() {
 fn rule_that_selects_nodes_uses_those_of_the_request() {
     let mut node = Node::new("default members");
     node.send(WEB, "192.0.2.2", 6443);
-    let policy = Some(egress("web", vec![Party::Nodes(LabelSelector::default())]));
+    let policy = Some(egress("web", vec![PolicyPeer::Nodes(LabelSelector::default())]));
     assert_eq!(node.tried("shop/web", policy.clone()).len(), 1);
     let nodes = [("n2".into(), SelectableNode { labels: labels(&[]), addresses: vec![ip("192.0.2.2")] })].into();
     let flows = node.observer.recall(node.world.now).flows;
@@ -453,7 +458,7 @@ fn live_connection_is_logged_once_when_an_audited_policy_arrives_even_if_its_pod
     node.world.connect(WEB, 40_000, DB, 5432);
     node.step();
     node.wait(100);
-    node.apply("shop/web", audited(egress("web", vec![Party::Pods(app("cache"))])));
+    node.apply("shop/web", audited(egress("web", vec![PolicyPeer::Pods(app("cache"))])));
     node.step();
     assert_eq!((node.lines.len(), node.observer.poll_wanted(node.world.now)), (0, vec![ip(DB)]));
     node.pods.insert(ip(DB), db);

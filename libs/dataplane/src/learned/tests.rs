@@ -1,7 +1,8 @@
 //! The table behind a real engine: what it believes, what it reads, how long it keeps it, and what it evicts.
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, PolicyTables, Ports, RuleAction, Tier,
+    KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyPeer, PolicyPorts, PolicyRule, PolicyTables,
+    PolicyTier, RuleAction,
 };
 use proptest::prelude::*;
 
@@ -73,11 +74,17 @@ fn pod(id: &str, addresses: &[&str]) -> LocalPod {
 }
 
 fn naming(pattern: &str) -> Arc<NetworkPolicySet> {
-    let parties = vec![Party::Domain(pattern.to_owned())];
-    let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![Ports::All] };
-    let subject = PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() };
-    let policy =
-        Policy { tier: Tier::Admin(1), subject, egress: Some(vec![rule]), ingress: None, audit: false, http: None };
+    let parties = vec![PolicyPeer::Domain(pattern.to_owned())];
+    let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![PolicyPorts::All] };
+    let subject = PodSet { namespaces: NamespaceSelector::Named("a".to_owned()), pods: LabelSelector::default() };
+    let policy = KubernetesPolicy {
+        tier: PolicyTier::Admin(1),
+        subject,
+        egress: Some(vec![rule]),
+        ingress: None,
+        audit: false,
+        http: None,
+    };
     let policies = [("names".to_owned(), Arc::new(policy))].into();
     Arc::new(NetworkPolicySet::compile(&PolicyTables { policies, ..PolicyTables::default() }))
 }

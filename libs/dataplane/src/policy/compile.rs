@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, Protocol, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, RuleProtocol, Selector};
 
 use super::bits::RuleBits;
 use super::domains::DomainIndex;
@@ -20,7 +20,7 @@ const SHADOW_SEARCH_RULES: usize = 512;
 
 struct ResolvedRule<'a> {
     number: u32,
-    rule: &'a Rule,
+    rule: &'a FilterRule,
     /// The source addresses; `None` for a label or a domain.
     from: Option<AddressSet>,
     to: Option<AddressSet>,
@@ -31,7 +31,7 @@ impl ResolvedRule<'_> {
         let (own, theirs) = (self.rule, later.rule);
         let misses_device = |earlier: &Selector, later: &Selector| {
             let is_broad_refusal =
-                matches!(earlier, Selector::Any | Selector::Prefix(_)) && own.action != Action::Allow;
+                matches!(earlier, Selector::Any | Selector::Prefix(_)) && own.action != FilterAction::Allow;
             matches!(later, Selector::Device(_)) && earlier != later && !is_broad_refusal
         };
         if misses_device(&own.from, &theirs.from) || misses_device(&own.to, &theirs.to) {
@@ -44,14 +44,14 @@ impl ResolvedRule<'_> {
         }
 
         // Neither needs to decide a flow: the one has addresses renewed, and the other refuses queries.
-        let refuses_queries = |rule: &Rule| matches!(rule.to, Selector::Domain(_)) && refuses_all(rule);
-        if theirs.options.renew && !own.options.renew && own.action == Action::Allow
+        let refuses_queries = |rule: &FilterRule| matches!(rule.to, Selector::Domain(_)) && refuses_all(rule);
+        if theirs.options.renew && !own.options.renew && own.action == FilterAction::Allow
             || refuses_queries(theirs) && refuses_all(own) && !refuses_queries(own)
         {
             return false;
         }
 
-        let protocol = own.protocol == Protocol::Any || own.protocol == theirs.protocol;
+        let protocol = own.protocol == RuleProtocol::Any || own.protocol == theirs.protocol;
         let ports = own.ports.is_empty()
             || (!theirs.ports.is_empty()
                 && theirs
@@ -79,7 +79,7 @@ fn covers(earlier: (&Option<AddressSet>, &Selector), later: (&Option<AddressSet>
 }
 
 /// Compiles rules; those that can match nothing are left out of the indexes and give a warning.
-pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (RuleMatcher, Vec<PolicyWarning>) {
+pub(super) fn compile(rules: &[FilterRule], hosts: &impl HostResolver) -> (RuleMatcher, Vec<PolicyWarning>) {
     let mut warnings = Vec::new();
     let mut live: Vec<ResolvedRule<'_>> = Vec::with_capacity(rules.len());
     for (number, (index, rule)) in (0u32..).zip(rules.iter().enumerate()) {
@@ -154,8 +154,8 @@ fn traffic(rules: &[ResolvedRule<'_>]) -> TrafficIndex {
     let mut by_protocol: BTreeMap<u8, Vec<&ResolvedRule<'_>>> = BTreeMap::new();
     for resolved in rules {
         match resolved.rule.protocol {
-            Protocol::Any => any.push(resolved.number),
-            Protocol::Number(number) => by_protocol.entry(number).or_default().push(resolved),
+            RuleProtocol::Any => any.push(resolved.number),
+            RuleProtocol::Number(number) => by_protocol.entry(number).or_default().push(resolved),
         }
     }
     let mut index = TrafficIndex { any: RuleBits::from_sorted(&any), ..TrafficIndex::default() };

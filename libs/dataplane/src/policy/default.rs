@@ -3,7 +3,7 @@
 use std::fmt;
 
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, DefaultPolicy};
+use overlay_wire::policy::{DefaultPolicy, FilterAction};
 
 use crate::end::EndClass;
 
@@ -100,27 +100,32 @@ impl fmt::Display for DefaultReason {
 }
 
 /// Decides where no rule matches. ICMP stands for echo here: no other message opens a flow.
-pub(super) fn decide(default: DefaultPolicy, number: u8, from: EndClass, to: EndClass) -> (Action, DefaultReason) {
+pub(super) fn decide(
+    default: DefaultPolicy,
+    number: u8,
+    from: EndClass,
+    to: EndClass,
+) -> (FilterAction, DefaultReason) {
     if default == DefaultPolicy::Deny {
-        return (Action::Deny, DefaultReason::Deny);
+        return (FilterAction::Deny, DefaultReason::Deny);
     }
     let stranger = default == DefaultPolicy::Members && matches!(from, EndClass::Foreign | EndClass::Outside);
     match to {
-        _ if stranger => (Action::Reject, DefaultReason::Stranger),
+        _ if stranger => (FilterAction::Reject, DefaultReason::Stranger),
         EndClass::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => {
-            (Action::Allow, DefaultReason::HostEcho)
+            (FilterAction::Allow, DefaultReason::HostEcho)
         }
-        EndClass::Host => (Action::Reject, DefaultReason::HostClosed),
-        _ if default == DefaultPolicy::Open => (Action::Allow, DefaultReason::Open),
-        EndClass::Member | EndClass::Behind => (Action::Allow, DefaultReason::Members),
-        EndClass::Outside => (Action::Allow, DefaultReason::Egress),
-        EndClass::Foreign => (Action::Reject, DefaultReason::ForeignPeer),
+        EndClass::Host => (FilterAction::Reject, DefaultReason::HostClosed),
+        _ if default == DefaultPolicy::Open => (FilterAction::Allow, DefaultReason::Open),
+        EndClass::Member | EndClass::Behind => (FilterAction::Allow, DefaultReason::Members),
+        EndClass::Outside => (FilterAction::Allow, DefaultReason::Egress),
+        EndClass::Foreign => (FilterAction::Reject, DefaultReason::ForeignPeer),
     }
 }
 
 /// Whether the default lets `from` connect to a container.
 pub(super) fn admits(default: DefaultPolicy, from: EndClass) -> bool {
-    decide(default, protocol::TCP, from, EndClass::Member).0 == Action::Allow
+    decide(default, protocol::TCP, from, EndClass::Member).0 == FilterAction::Allow
 }
 
 #[cfg(test)]
@@ -136,7 +141,7 @@ mod tests {
             for to in ENDS {
                 let member = matches!(from, EndClass::Host | EndClass::Member | EndClass::Behind);
                 let open = matches!(to, EndClass::Member | EndClass::Behind | EndClass::Outside);
-                let allowed = decide(DefaultPolicy::Members, protocol::TCP, from, to).0 == Action::Allow;
+                let allowed = decide(DefaultPolicy::Members, protocol::TCP, from, to).0 == FilterAction::Allow;
                 assert_eq!(allowed, member && open, "{from:?} to {to:?}");
             }
         }
@@ -145,11 +150,11 @@ mod tests {
     #[test]
     fn host_ports_are_closed_but_for_ping_in_every_default() {
         for default in [DefaultPolicy::Open, DefaultPolicy::Members] {
-            let closed = (Action::Reject, DefaultReason::HostClosed);
+            let closed = (FilterAction::Reject, DefaultReason::HostClosed);
             assert_eq!(decide(default, protocol::TCP, EndClass::Member, EndClass::Host), closed);
             assert_eq!(decide(default, protocol::UDP, EndClass::Member, EndClass::Host), closed);
-            assert_eq!(decide(default, protocol::ICMP, EndClass::Member, EndClass::Host).0, Action::Allow);
-            assert_eq!(decide(default, protocol::ICMPV6, EndClass::Member, EndClass::Host).0, Action::Allow);
+            assert_eq!(decide(default, protocol::ICMP, EndClass::Member, EndClass::Host).0, FilterAction::Allow);
+            assert_eq!(decide(default, protocol::ICMPV6, EndClass::Member, EndClass::Host).0, FilterAction::Allow);
         }
     }
 
@@ -157,7 +162,10 @@ mod tests {
     fn deny_refuses_everything_silently() {
         for from in ENDS {
             for to in ENDS {
-                assert_eq!(decide(DefaultPolicy::Deny, protocol::ICMP, from, to), (Action::Deny, DefaultReason::Deny));
+                assert_eq!(
+                    decide(DefaultPolicy::Deny, protocol::ICMP, from, to),
+                    (FilterAction::Deny, DefaultReason::Deny)
+                );
             }
         }
     }

@@ -9,9 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
-use overlay_wire::device::Device;
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, Selector};
 use siphasher::sip::SipHasher13;
 
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple};
@@ -39,7 +39,7 @@ pub struct DeviceAccess {
 impl DeviceAccess {
     /// Hashes the parts of a definition on which a device's rights depend. Hosts compare the result, so it must never change.
     #[must_use]
-    pub fn fingerprint_of(name: &str, device: &Device) -> u64 {
+    pub fn fingerprint_of(name: &str, device: &DeviceSpec) -> u64 {
         let mut parts = vec![name.to_owned()];
         parts.extend(device.addresses.iter().map(IpAddr::to_string));
         parts.extend(device.networks.iter().cloned());
@@ -72,7 +72,7 @@ pub struct DeviceAccessTable {
 /// A flow with a device at one end, or at both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeviceFlow<'a> {
-    rules: &'a [Rule],
+    rules: &'a [FilterRule],
     is_from_device: bool,
     is_to_device: bool,
     /// The decision that no rule can change.
@@ -83,7 +83,11 @@ pub(super) struct DeviceFlow<'a> {
 
 impl<'a> DeviceFlow<'a> {
     /// The flow of a recording, which has the default's decision. `are_devices` is about its source and its destination.
-    pub(super) fn recorded(rules: &'a [Rule], are_devices: [bool; 2], by_default: FilterDecision) -> Option<Self> {
+    pub(super) fn recorded(
+        rules: &'a [FilterRule],
+        are_devices: [bool; 2],
+        by_default: FilterDecision,
+    ) -> Option<Self> {
         let [is_from_device, is_to_device] = are_devices;
         (is_from_device || is_to_device).then_some(Self {
             rules,
@@ -99,7 +103,7 @@ impl<'a> DeviceFlow<'a> {
         let Some(rule) = self.rules.get(number as usize) else { return false };
         let includes_device = |end: &Selector| match end {
             Selector::Device(_) => true,
-            Selector::Any | Selector::Prefix(_) => rule.action != Action::Allow || self.by_default.allows(),
+            Selector::Any | Selector::Prefix(_) => rule.action != FilterAction::Allow || self.by_default.allows(),
             Selector::Label { .. }
             | Selector::Host(_)
             | Selector::Network(_)
@@ -211,11 +215,11 @@ impl CompiledPolicy {
 }
 
 fn allow(reason: DefaultReason) -> FilterDecision {
-    FilterDecision { action: Action::Allow, by: DecidedBy::Default(reason) }
+    FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(reason) }
 }
 
 fn reject(reason: DefaultReason) -> FilterDecision {
-    FilterDecision { action: Action::Reject, by: DecidedBy::Default(reason) }
+    FilterDecision { action: FilterAction::Reject, by: DecidedBy::Default(reason) }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::is_private;
-use overlay_wire::policy::{Action, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, Selector};
 
 use super::bits::RuleBits;
 use super::learned_names::{FlowAge, LearnedAnswers, LearnedNames};
@@ -57,12 +57,12 @@ pub(crate) fn is_public(owners: &Fib<OwnerLocation>, address: IpAddr) -> bool {
 
 impl DomainIndex {
     /// Indexes these rules, which come in their order; `None` if none has a domain.
-    pub(super) fn new<'a>(rules: impl Iterator<Item = (u32, &'a Rule)>) -> Option<Self> {
+    pub(super) fn new<'a>(rules: impl Iterator<Item = (u32, &'a FilterRule)>) -> Option<Self> {
         let (mut by_pattern, mut allowing, mut renewing) = (HashMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
         for (position, rule) in rules {
             if let Selector::Domain(pattern) = &rule.to {
                 by_pattern.entry(pattern.trim_start_matches('*').to_owned()).or_default().push(position);
-                allowing.extend((rule.action == Action::Allow).then_some(position));
+                allowing.extend((rule.action == FilterAction::Allow).then_some(position));
                 renewing.extend(rule.options.renew.then_some(position));
             }
         }
@@ -160,7 +160,7 @@ impl CompiledPolicy {
         let covering = RuleBits::from_unsorted(self.matcher.domains.as_ref()?.covering(name).collect());
         let rules =
             self.matcher.source(container).among([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));
-        let allowing = rules.filter(|rule| rule.action == Action::Allow);
+        let allowing = rules.filter(|rule| rule.action == FilterAction::Allow);
         allowing.map(|rule| if rule.options.renew { DomainLifetime::WhileInUse } else { DomainLifetime::ForTtl }).max()
     }
 

@@ -8,7 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
+use overlay_wire::policy::{
+    DefaultPolicy, FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector,
+};
 
 use super::host_rule::{HostRule, LocalEnds, is_label, within};
 use super::pod_policy::{CompiledPodPolicy, KernelPath, PodGroup, PodsOnNode};
@@ -89,8 +91,8 @@ impl HostPolicy {
         {
             policy.to_host.push(HostRule {
                 number: policy.next_number,
-                action: Action::Reject,
-                protocol: Protocol::Any,
+                action: FilterAction::Reject,
+                protocol: RuleProtocol::Any,
                 ports: Vec::new(),
                 from: internal,
                 to: AddressSet::Any,
@@ -132,29 +134,32 @@ impl HostPolicy {
             let mut lines = vec![(from, to, rule.action, rule.options.clone())];
             // A container that may turn out to have the label is denied until its labels are known. If the rule would
             // allow it, the later rules decide in the meantime.
-            if rule.action != Action::Allow && !awaited.is_empty() && (is_label(&rule.from) || is_label(&rule.to)) {
+            if rule.action != FilterAction::Allow && !awaited.is_empty() && (is_label(&rule.from) || is_label(&rule.to))
+            {
                 let perhaps = ends.resolve_with_awaited(&rule.from).zip(ends.resolve_with_awaited(&rule.to));
-                lines.extend(perhaps.map(|(from, to)| (from, to, Action::Deny, RuleOptions::default())));
+                lines.extend(perhaps.map(|(from, to)| (from, to, FilterAction::Deny, RuleOptions::default())));
             }
             for (from, to, action, options) in lines {
-                let mut keep =
-                    |from: AddressSet, to: AddressSet, action: Action, list: fn(&mut Self) -> &mut Vec<HostRule>| {
-                        if ![true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
-                            return;
-                        }
-                        list(&mut policy).push(HostRule {
-                            number,
-                            action,
-                            protocol: rule.protocol,
-                            ports: joined(&rule.ports),
-                            from: from.minimal(),
-                            to: to.minimal(),
-                            options: options.clone(),
-                        });
-                    };
+                let mut keep = |from: AddressSet,
+                                to: AddressSet,
+                                action: FilterAction,
+                                list: fn(&mut Self) -> &mut Vec<HostRule>| {
+                    if ![true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
+                        return;
+                    }
+                    list(&mut policy).push(HostRule {
+                        number,
+                        action,
+                        protocol: rule.protocol,
+                        ports: joined(&rule.ports),
+                        from: from.minimal(),
+                        to: to.minimal(),
+                        options: options.clone(),
+                    });
+                };
                 // No proxy checks requests to the host itself. Those to containers go on to the daemon, which decides again.
                 if to_host && rule.options.http.is_some() && !rule.options.audit {
-                    keep(within(&from, containers), to.clone(), Action::Reject, |policy| &mut policy.to_host);
+                    keep(within(&from, containers), to.clone(), FilterAction::Reject, |policy| &mut policy.to_host);
                 } else if to_host && !rule.leaves_connections() {
                     keep(within(&from, containers), to.clone(), action, |policy| &mut policy.to_host);
                 }
@@ -169,7 +174,7 @@ impl HostPolicy {
     /// Notes the ports that a rule about requests covers, at `to` and at the containers whose labels are awaited.
     fn guard(
         &mut self,
-        rule: &Rule,
+        rule: &FilterRule,
         sources: AddressSet,
         to: Option<&AddressSet>,
         awaited: &[Prefix],
@@ -239,8 +244,8 @@ impl HostPolicy {
         }
         let opening = HostRule {
             number: self.next_number,
-            action: Action::Allow,
-            protocol: Protocol::TCP,
+            action: FilterAction::Allow,
+            protocol: RuleProtocol::TCP,
             ports: joined(&ranges),
             from: AddressSet::Any,
             to: AddressSet::Prefixes(vec![to]),
@@ -249,7 +254,7 @@ impl HostPolicy {
 
         let internal = own_internal_blocks(networks);
         if internal.has_family(to.is_ipv4()) {
-            self.to_host.push(HostRule { action: Action::Reject, from: internal, ..opening.clone() });
+            self.to_host.push(HostRule { action: FilterAction::Reject, from: internal, ..opening.clone() });
         }
         self.to_host.push(opening);
     }
@@ -268,7 +273,7 @@ impl HostPolicy {
 
     /// The action for another container's flow to one of those that no rule matches.
     #[must_use]
-    pub fn public_action(&self) -> Action {
+    pub fn public_action(&self) -> FilterAction {
         default::decide(self.default, 6, EndClass::Member, EndClass::Outside).0
     }
 
@@ -349,10 +354,10 @@ impl HostPolicy {
 
     /// The action for a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
     #[must_use]
-    pub fn default_action(&self, direction: HostDirection, protocol: u8) -> Action {
+    pub fn default_action(&self, direction: HostDirection, protocol: u8) -> FilterAction {
         if self.is_node && (direction == HostDirection::ToContainer || default::admits(self.default, EndClass::Member))
         {
-            return Action::Allow;
+            return FilterAction::Allow;
         }
         let (from, to) = match direction {
             HostDirection::ToHost => (EndClass::Member, EndClass::Host),
@@ -449,12 +454,12 @@ mod tests {
     #[test]
     fn default_is_that_of_the_filter() {
         let members = policy("default members");
-        assert_eq!(members.default_action(HostDirection::ToHost, 6), Action::Reject);
-        assert_eq!(members.default_action(HostDirection::ToHost, 1), Action::Allow);
-        assert_eq!(members.default_action(HostDirection::ToContainer, 6), Action::Allow);
+        assert_eq!(members.default_action(HostDirection::ToHost, 6), FilterAction::Reject);
+        assert_eq!(members.default_action(HostDirection::ToHost, 1), FilterAction::Allow);
+        assert_eq!(members.default_action(HostDirection::ToContainer, 6), FilterAction::Allow);
         for direction in HostDirection::ALL {
-            assert_eq!(policy("default deny").default_action(direction, 1), Action::Deny);
-            assert_eq!(HostPolicy::closed().default_action(direction, 58), Action::Deny);
+            assert_eq!(policy("default deny").default_action(direction, 1), FilterAction::Deny);
+            assert_eq!(HostPolicy::closed().default_action(direction, 58), FilterAction::Deny);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, PolicySet, PortRange, Protocol, RuleOptions, Selector};
+use overlay_wire::policy::{FilterAction, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector};
 
 use super::selector::{AddressSet, resolve};
 use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver};
@@ -15,9 +15,9 @@ pub struct HostRule {
     /// The rule's index in the policy, counted from 0.
     pub number: u32,
     /// The action for a matching flow.
-    pub action: Action,
+    pub action: FilterAction,
     /// The protocol that matches.
-    pub protocol: Protocol,
+    pub protocol: RuleProtocol,
     /// Matching destination ports, sorted and disjoint; empty matches every port.
     pub ports: Vec<PortRange>,
     /// The sources; no prefix lies inside another.
@@ -38,7 +38,7 @@ impl HostRule {
     }
 
     pub(super) fn refusal(&self) -> Option<FilterDecision> {
-        (self.action != Action::Allow)
+        (self.action != FilterAction::Allow)
             .then_some(FilterDecision { action: self.action, by: DecidedBy::Rule(self.number) })
     }
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
-use overlay_wire::policy::{Rule, Selector};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::policy::{FilterRule, Selector};
 
 use super::bits::RuleBits;
 
@@ -30,7 +30,7 @@ pub(super) struct LabelIndex {
     /// `None` if no rule uses labels.
     rules: Option<Arc<LabelRules>>,
     /// The class of an address, and its labels if they are known. An address without a class has no labels.
-    class_of: Fib<(Arc<LabelClass>, Option<Arc<Labels>>)>,
+    class_of: Fib<(Arc<LabelClass>, Option<Arc<LabelSet>>)>,
 }
 
 /// The part of the index that follows from the rules alone.
@@ -61,7 +61,7 @@ struct RulesByLabel(HashMap<String, HashMap<String, Vec<u32>>>);
 
 impl RulesByLabel {
     /// The rules that name any of these labels.
-    fn met(&self, labels: &Labels) -> RuleBits {
+    fn met(&self, labels: &LabelSet) -> RuleBits {
         let named = labels.iter().filter_map(|(key, value)| self.0.get(key)?.get(value));
         RuleBits::from_unsorted(named.flatten().copied().collect())
     }
@@ -73,7 +73,7 @@ impl RulesByLabel {
 
 impl LabelIndex {
     /// Indexes the rules that use labels; the index is empty if there are none.
-    pub(super) fn new(rules: &[Rule], identities: Option<&AddressLabels>) -> Self {
+    pub(super) fn new(rules: &[FilterRule], identities: Option<&AddressLabels>) -> Self {
         let (mut from, mut to) = (RulesByLabel::default(), RulesByLabel::default());
         for (number, rule) in (0u32..).zip(rules) {
             for (selector, list) in [(&rule.from, &mut from), (&rule.to, &mut to)] {
@@ -94,7 +94,7 @@ impl LabelIndex {
         let Some(rules) = &self.rules else { return Self::default() };
         let unknown = |prefix: &Prefix| (*prefix, (Arc::clone(&rules.unknown), None));
         let mut entries: Vec<_> = identities.uncertain().iter().map(unknown).collect();
-        let mut by_labels: BTreeMap<&Labels, Arc<LabelClass>> = BTreeMap::new();
+        let mut by_labels: BTreeMap<&LabelSet, Arc<LabelClass>> = BTreeMap::new();
         let mut classes: HashSet<Arc<LabelClass>> = HashSet::new();
         for (address, labels) in identities.known() {
             let class = match self.class_of.lookup(address) {
@@ -112,7 +112,7 @@ impl LabelIndex {
     }
 
     /// The class that an address with these labels would have.
-    pub(super) fn class_with(&self, labels: &Labels) -> LabelClass {
+    pub(super) fn class_with(&self, labels: &LabelSet) -> LabelClass {
         let class = |rules: &Arc<LabelRules>| LabelClass {
             from: rules.from.met(labels),
             to: rules.to.met(labels),

@@ -43,7 +43,7 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyDirection;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, PortRange, Selector};
 
 pub use default::DefaultReason;
 pub use devices::{DeviceAccess, DeviceAccessTable, SITE_PORTS};
@@ -111,7 +111,7 @@ impl fmt::Display for FlowTuple {
             let end = |ip: IpAddr, port| SocketAddr::new(ip, port);
             write!(f, "{protocol} {} -> {}", end(self.src, self.src_port), end(self.dst, self.dst_port))
         } else {
-            write!(f, "{} {} -> {}", overlay_wire::policy::Protocol::Number(self.protocol), self.src, self.dst)
+            write!(f, "{} {} -> {}", overlay_wire::policy::RuleProtocol::Number(self.protocol), self.src, self.dst)
         }
     }
 }
@@ -172,7 +172,7 @@ impl FlowEnd {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct FilterDecision {
     /// Allow, deny or reject.
-    pub action: Action,
+    pub action: FilterAction,
     /// The source of the decision.
     pub by: DecidedBy,
 }
@@ -181,7 +181,7 @@ impl FilterDecision {
     /// Whether the flow may pass.
     #[must_use]
     pub fn allows(self) -> bool {
-        self.action == Action::Allow
+        self.action == FilterAction::Allow
     }
 
     /// The end whose labels must be known before there is an answer; until then the flow is denied.
@@ -197,7 +197,7 @@ impl FilterDecision {
     #[must_use]
     pub fn drop_reason(self) -> DropReason {
         match self.by {
-            DecidedBy::Rule(_) if self.action == Action::Reject => DropReason::PolicyReject,
+            DecidedBy::Rule(_) if self.action == FilterAction::Reject => DropReason::PolicyReject,
             DecidedBy::Rule(_) => DropReason::PolicyDeny,
             DecidedBy::Default(_) => DropReason::PolicyDefault,
             DecidedBy::Gate(_) => DropReason::NetworkPolicy,
@@ -340,7 +340,7 @@ impl CompiledPolicy {
     pub fn recompile(&self, set: &Arc<PolicySet>, hosts: &impl HostResolver) -> Self {
         let is_same = Arc::ptr_eq(&self.set, set) || self.set.rules == set.rules;
         let hits = if is_same { self.hits.clone() } else { record::RuleHits::new(set.rules.len()) };
-        let is_named_allow = |rule: &Rule| rule.action == Action::Allow && has_name(rule);
+        let is_named_allow = |rule: &FilterRule| rule.action == FilterAction::Allow && has_name(rule);
         let named_allows = (0u32..).zip(&set.rules).filter(|(_, rule)| is_named_allow(rule)).map(|it| it.0).collect();
         let (names, (matcher, warnings)) = match (&self.names, hosts.identities()) {
             (Some(names), Some(identities)) if is_same && names.are_current(hosts) => {
@@ -402,7 +402,7 @@ impl CompiledPolicy {
 
     /// The rules, in order.
     #[must_use]
-    pub fn rules(&self) -> &[Rule] {
+    pub fn rules(&self) -> &[FilterRule] {
         &self.set.rules
     }
 
@@ -509,7 +509,7 @@ impl CompiledPolicy {
         let matches = self.matcher.lookup(&tuple, LabelUse::Count);
         let mut rules =
             std::iter::successors(matches.first_between_ends(0), |rule| matches.first_between_ends(rule + 1));
-        rules.any(|rule| self.action(rule) == Action::Allow && device_flow.is_none_or(|flow| flow.obeys(rule)))
+        rules.any(|rule| self.action(rule) == FilterAction::Allow && device_flow.is_none_or(|flow| flow.obeys(rule)))
     }
 
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
@@ -609,7 +609,7 @@ impl CompiledPolicy {
         if from == EndClass::Behind && tuple.dst_port == PROXY_PORT && is_ticket(tuple.src)
             || to == EndClass::Behind && is_ticket(tuple.dst)
         {
-            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Mesh) };
+            return FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Mesh) };
         }
         let device_flow = self.device_flow(tuple, to);
         if let Some(decision) = device_flow.and_then(|flow| flow.fixed) {
@@ -618,13 +618,13 @@ impl CompiledPolicy {
         let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
-            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
+            return FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
         }
         if self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to)) {
-            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Node) };
+            return FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Node) };
         }
         if let Some(reason) = self.networks.forbids(tuple, from, to) {
-            return FilterDecision { action: Action::Reject, by: DecidedBy::Default(reason) };
+            return FilterDecision { action: FilterAction::Reject, by: DecidedBy::Default(reason) };
         }
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
@@ -640,7 +640,7 @@ impl CompiledPolicy {
             None => without_rule(),
         };
         let mut next = 0;
-        let mut open: Option<(FilterDecision, Action)> = None;
+        let mut open: Option<(FilterDecision, FilterAction)> = None;
         for _ in 0..MAX_OPEN_RULES {
             let found = self.first_deciding(matches, next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
@@ -654,7 +654,10 @@ impl CompiledPolicy {
             let action = self.action(rule);
             match &open {
                 None => {
-                    open = Some((FilterDecision { action: Action::Deny, by: DecidedBy::Labels { rule, of } }, action))
+                    open = Some((
+                        FilterDecision { action: FilterAction::Deny, by: DecidedBy::Labels { rule, of } },
+                        action,
+                    ))
                 }
                 Some((unknown, before)) if *before != action => return *unknown,
                 Some(_) => {}
@@ -666,11 +669,11 @@ impl CompiledPolicy {
 
     /// The refusal by the line `published closed`, if the policy has it.
     fn closing_refusal(&self) -> Option<FilterDecision> {
-        self.closing_rule.map(|rule| FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) })
+        self.closing_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
     }
 
-    fn action(&self, rule: u32) -> Action {
-        self.set.rules.get(rule as usize).map_or(Action::Deny, |rule| rule.action)
+    fn action(&self, rule: u32) -> FilterAction {
+        self.set.rules.get(rule as usize).map_or(FilterAction::Deny, |rule| rule.action)
     }
 
     /// The decision of Kubernetes' network policies, unless they let the flow pass.
@@ -683,12 +686,12 @@ impl CompiledPolicy {
             }
             (direction, _) => DecidedBy::Gate(direction),
         };
-        Some(FilterDecision { action: Action::Deny, by })
+        Some(FilterDecision { action: FilterAction::Deny, by })
     }
 
     /// The decision where no rule matches.
     fn by_default(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
-        let allow = |reason| FilterDecision { action: Action::Allow, by: DecidedBy::Default(reason) };
+        let allow = |reason| FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(reason) };
         let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
         let may_reach_host = || {
             to == EndClass::Host
@@ -714,20 +717,20 @@ impl CompiledPolicy {
         let (action, reason) = default::decide(self.set.default, tuple.protocol, from, to);
         // Traffic that comes through this host belongs to no network, like the host itself.
         let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);
-        if action == Action::Allow && are_apart() {
-            return FilterDecision { action: Action::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
+        if action == FilterAction::Allow && are_apart() {
+            return FilterDecision { action: FilterAction::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
         }
         FilterDecision { action, by: DecidedBy::Default(reason) }
     }
 }
 
 /// Whether a rule names a host, a network or a service.
-fn has_name(rule: &Rule) -> bool {
+fn has_name(rule: &FilterRule) -> bool {
     is_name(&rule.from) || is_name(&rule.to)
 }
 
 /// Whether a rule matches a flow, assuming that its names and labels match.
-fn may_match(rule: &Rule, tuple: &FlowTuple) -> bool {
+fn may_match(rule: &FilterRule, tuple: &FlowTuple) -> bool {
     let may_be = |end: &Selector, ip: IpAddr| match end {
         Selector::Prefix(prefix) => prefix.contains(ip),
         _ => true,

@@ -98,7 +98,7 @@ mod tests {
     use overlay_routing::networks::NetworkAnnouncement;
     use overlay_routing::rib::{LocalClaims, Rib, RibInput};
     use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
-    use overlay_wire::policy::Action;
+    use overlay_wire::policy::FilterAction;
 
     use super::*;
     use crate::policy::{
@@ -137,7 +137,7 @@ mod tests {
         CompiledPolicy::compile(&set, &|_: &str| None).with_networks(&networks())
     }
 
-    fn decide(policy: &CompiledPolicy, from: (&str, EndClass), to: (&str, EndClass)) -> (Action, DecidedBy) {
+    fn decide(policy: &CompiledPolicy, from: (&str, EndClass), to: (&str, EndClass)) -> (FilterAction, DecidedBy) {
         let tuple = FlowTuple { src: address(from.0), dst: address(to.0), protocol: 6, src_port: 40000, dst_port: 80 };
         let decision = policy.decide(&tuple, from.1, to.1);
         (decision.action, decision.by)
@@ -148,17 +148,17 @@ mod tests {
         for default in ["default members", "default open"] {
             let closed = policy(default);
             let open = policy(&format!("allow any from 10.42.1.224/27 to any\n{default}"));
-            let apart = (Action::Reject, DecidedBy::Default(DefaultReason::Apart));
+            let apart = (FilterAction::Reject, DecidedBy::Default(DefaultReason::Apart));
             for (from, to) in [(WEB, DEFAULT), (DEFAULT, WEB), (WEB, QUIET), (QUIET, WEB)] {
                 let (from, to) = ((from, EndClass::Member), (to, EndClass::Member));
                 assert_eq!(decide(&closed, from, to), apart, "{from:?} to {to:?}");
-                let opened = decide(&open, from, to).0 == Action::Allow;
+                let opened = decide(&open, from, to).0 == FilterAction::Allow;
                 assert_eq!(opened, from.0 == WEB, "{from:?} to {to:?}");
             }
             for same in [WEB, DEFAULT, QUIET] {
-                assert_eq!(decide(&closed, (same, EndClass::Member), (same, EndClass::Member)).0, Action::Allow);
+                assert_eq!(decide(&closed, (same, EndClass::Member), (same, EndClass::Member)).0, FilterAction::Allow);
                 // Another host's own address is in no network.
-                assert_eq!(decide(&closed, (HOST, EndClass::Member), (same, EndClass::Member)).0, Action::Allow);
+                assert_eq!(decide(&closed, (HOST, EndClass::Member), (same, EndClass::Member)).0, FilterAction::Allow);
             }
         }
     }
@@ -169,7 +169,7 @@ mod tests {
         let policy = policy("default members").with_published(PublishedPortTable::new(Vec::new(), Vec::new(), service));
         for container in [WEB, DEFAULT, QUIET] {
             let (from, to) = (("10.42.1.2", EndClass::Member), (container, EndClass::Member));
-            assert_eq!(decide(&policy, from, to).0, Action::Allow, "{container}");
+            assert_eq!(decide(&policy, from, to).0, FilterAction::Allow, "{container}");
         }
     }
 
@@ -178,25 +178,25 @@ mod tests {
         let policy = policy("default members");
         let behind = (BEHIND, EndClass::Behind);
         for container in [WEB, DEFAULT] {
-            assert_eq!(decide(&policy, (container, EndClass::Member), behind).0, Action::Allow, "{container}");
-            assert_eq!(decide(&policy, behind, (container, EndClass::Member)).0, Action::Allow, "{container}");
+            assert_eq!(decide(&policy, (container, EndClass::Member), behind).0, FilterAction::Allow, "{container}");
+            assert_eq!(decide(&policy, behind, (container, EndClass::Member)).0, FilterAction::Allow, "{container}");
         }
     }
 
     #[test]
     fn nothing_passes_between_an_internal_network_and_the_outside() {
         let all = policy("allow any from any to any");
-        let internal = (Action::Reject, DecidedBy::Default(DefaultReason::Internal));
+        let internal = (FilterAction::Reject, DecidedBy::Default(DefaultReason::Internal));
         for beyond in [EndClass::Behind, EndClass::Outside, EndClass::Foreign] {
             let (quiet, out) = ((QUIET, EndClass::Member), (OUTSIDE, beyond));
             assert_eq!(decide(&all, quiet, out), internal);
             assert_eq!(decide(&all, out, quiet), internal);
-            assert_eq!(decide(&all, (WEB, EndClass::Member), out).0, Action::Allow);
-            assert_eq!(decide(&all, out, (WEB, EndClass::Member)).0, Action::Allow);
+            assert_eq!(decide(&all, (WEB, EndClass::Member), out).0, FilterAction::Allow);
+            assert_eq!(decide(&all, out, (WEB, EndClass::Member)).0, FilterAction::Allow);
         }
         assert_eq!(
             decide(&all, (QUIET, EndClass::Member), (WEB, EndClass::Member)).0,
-            Action::Allow,
+            FilterAction::Allow,
             "a rule opens it inside"
         );
     }
@@ -212,7 +212,7 @@ mod tests {
             let kernel = HostPolicy::new(&set, &none, &own).with_served(&served, &networks());
             let policy = policy(text).with_served(served);
             for (from, passes) in [(DEFAULT, true), (WEB, true), (QUIET, is_opened)] {
-                let expected = if passes { Action::Allow } else { Action::Reject };
+                let expected = if passes { FilterAction::Allow } else { FilterAction::Reject };
                 assert_eq!(
                     decide(&policy, (from, EndClass::Member), (HOST, EndClass::Host)).0,
                     expected,

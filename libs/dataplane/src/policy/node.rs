@@ -40,7 +40,7 @@ impl KubernetesNode {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::policy::{Action, PolicySet};
+    use overlay_wire::policy::{FilterAction, PolicySet};
 
     use super::super::{CompiledPolicy, HostDirection, HostPolicy};
     use super::*;
@@ -67,7 +67,7 @@ mod tests {
     fn node_reaches_its_own_pods_under_every_policy() {
         for policy in ["default deny", "deny any from any to any"] {
             assert!(allows(policy, HOST, POD) && !allows(policy, HOST, POD_ELSEWHERE), "{policy}");
-            assert_eq!(kernel(policy).default_action(HostDirection::ToContainer, 6), Action::Allow);
+            assert_eq!(kernel(policy).default_action(HostDirection::ToContainer, 6), FilterAction::Allow);
             assert!(kernel(policy).rules(HostDirection::ToContainer).is_empty());
         }
     }
@@ -76,7 +76,11 @@ mod tests {
     fn pods_reach_their_own_node_unless_the_policy_forbids_it() {
         for (policy, expected) in [("default open", true), ("default members", true), ("default deny", false)] {
             assert_eq!(allows(policy, POD, HOST), expected, "{policy}");
-            assert_eq!(kernel(policy).default_action(HostDirection::ToHost, 6) == Action::Allow, expected, "{policy}");
+            assert_eq!(
+                kernel(policy).default_action(HostDirection::ToHost, 6) == FilterAction::Allow,
+                expected,
+                "{policy}"
+            );
             assert!(!allows(policy, POD_ELSEWHERE, HOST), "{policy}");
         }
         assert!(!allows("deny tcp/80 from any to any", POD, HOST));

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use super::pod_policy::FlowAge;
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse, default};
@@ -63,7 +63,7 @@ impl ProxyPorts {
         let called = SocketAddr::new(tuple.dst, tuple.dst_port);
         let is_from_here = self.is_local(tuple.src);
         let is_by_default = matches!(refusal, DecidedBy::Default(_));
-        let open = FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
+        let open = FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
 
         // Between this host and its own containers, the rules have seen the address that was called.
         if is_from_here && to == EndClass::Host {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use super::pod_policy::FlowAge;
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse};
@@ -130,10 +130,12 @@ impl CompiledPolicy {
         let is_exempt =
             is_exposed || from == EndClass::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
         match self.closing_rule.filter(|_| !is_exempt) {
-            None => Some(FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),
+            None => {
+                Some(FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Published) })
+            }
             // Such a network may call the container's own address, which looks the same.
             Some(_) if (from, to) == (EndClass::Behind, EndClass::Member) => None,
-            Some(rule) => Some(FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+            Some(rule) => Some(FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }),
         }
     }
 
@@ -216,7 +218,10 @@ mod tests {
             for (flow, from, to) in [outside, member] {
                 let decide = |rules: &str| policy(&format!("{rules}\ndefault {default}")).decide(&flow, from, to);
                 assert!(decide("").allows(), "the control");
-                assert_eq!(decide("published closed"), FilterDecision { action: Action::Deny, by: DecidedBy::Rule(0) });
+                assert_eq!(
+                    decide("published closed"),
+                    FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(0) }
+                );
                 assert!(decide(&format!("published closed\nallow tcp/80 from {} to {TARGET}", flow.src)).allows());
                 assert!(!decide(&format!("published closed\nallow tcp/80 from 192.0.2.8 to {TARGET}")).allows());
             }
@@ -229,7 +234,7 @@ mod tests {
     fn rule_that_matches_decides_over_a_published_port() {
         let policy = policy("deny tcp/80 from 192.0.2.0/24 to any\ndefault members");
         let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member);
-        assert_eq!((decision.action, decision.by), (Action::Deny, DecidedBy::Rule(0)));
+        assert_eq!((decision.action, decision.by), (FilterAction::Deny, DecidedBy::Rule(0)));
         assert!(policy.decide(&tuple("198.51.100.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member).allows());
     }
 }

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::policy::{Action, DefaultPolicy, Protocol, Rule, Selector};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, RuleProtocol, Selector};
 
 use super::CompiledPolicy;
 use super::bits::RuleBits;
@@ -75,12 +75,12 @@ impl LookupVerdict {
 }
 
 /// Those of the rules at these positions that bear on every query; `None` if no rule can refuse one.
-pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
+pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[FilterRule]) -> Option<Arc<RuleBits>> {
     let (mut applicable, mut may_refuse) = (Vec::new(), false);
     for (position, rule) in positions.filter_map(|position| Some((position, rules.get(position as usize)?))) {
         let closes = refuses_all(rule) && is_wide(&rule.to);
         may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
-        if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
+        if closes || rule.action == FilterAction::Allow && may_have_outside_name(&rule.to) {
             applicable.push(position);
         }
     }
@@ -181,7 +181,7 @@ impl CompiledPolicy {
                     return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
                 }
                 _ if address_verdict.closed_by.is_some() => {}
-                Selector::Domain(_) if rule.action == Action::Allow => {
+                Selector::Domain(_) if rule.action == FilterAction::Allow => {
                     return AddressVerdict { lookup: LookupVerdict::Watched, ..address_verdict };
                 }
                 Selector::Domain(pattern) => is_named |= pattern != "*",
@@ -189,7 +189,7 @@ impl CompiledPolicy {
                     return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
                 }
                 _ if closes_outside => address_verdict.closed_by = Some(position),
-                to if rule.action == Action::Allow => {
+                to if rule.action == FilterAction::Allow => {
                     address_verdict.may_need_names = true;
                     is_open |= is_wide(to) && rule.options.http.is_none();
                 }
@@ -208,8 +208,8 @@ impl CompiledPolicy {
     }
 }
 
-pub(super) fn refuses_all(rule: &Rule) -> bool {
-    rule.action != Action::Allow && rule.protocol == Protocol::Any
+pub(super) fn refuses_all(rule: &FilterRule) -> bool {
+    rule.action != FilterAction::Allow && rule.protocol == RuleProtocol::Any
 }
 
 /// Whether a selector has the whole outside, of one family at least.

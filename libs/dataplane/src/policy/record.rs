@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use super::FlowTuple;
 use super::flow_events::FlowEventLog;
@@ -52,7 +52,7 @@ pub struct RuleEvent {
     /// The flow that was decided.
     pub tuple: FlowTuple,
     /// The decision.
-    pub action: Action,
+    pub action: FilterAction,
     /// The rule has the option `log`.
     pub log: bool,
     /// The rule has the option `audit`.

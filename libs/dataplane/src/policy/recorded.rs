@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use overlay_routing::address_labels::AddressLabels;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
-use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, Role};
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector, project};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind, RecordedFlow};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, Selector, project};
 
 use super::bits::RuleBits;
 use super::devices::DeviceFlow;
@@ -64,14 +64,15 @@ impl RecordedFilter {
     /// Compiles a policy.
     #[must_use]
     pub fn new(set: &PolicySet) -> Self {
-        let labelled = |rule: &Rule| Rule { from: as_label(&rule.from), to: as_label(&rule.to), ..rule.clone() };
+        let labelled =
+            |rule: &FilterRule| FilterRule { from: as_label(&rule.from), to: as_label(&rule.to), ..rule.clone() };
         let with_labels = PolicySet { default: set.default, rules: set.rules.iter().map(labelled).collect() };
         let mut policy = CompiledPolicy::compile(&with_labels, &OnlyLabels(AddressLabels::default()));
         // Devices and queries go by the kinds of the selectors as they were written.
         policy.set = Arc::new(set.clone());
         policy.matcher.queries = query_rules(0..set.rules.len() as u32, &set.rules);
 
-        let prefixes = |end: fn(&Rule) -> &Selector| {
+        let prefixes = |end: fn(&FilterRule) -> &Selector| {
             let numbered = (0..).zip(&set.rules);
             numbered
                 .filter_map(
@@ -103,16 +104,20 @@ impl RecordedFilter {
         let mut named = self.named_rules(end, &end.network, side);
 
         let mut by_domain = Vec::new();
-        if let Some(index) = self.policy.domain_index().filter(|_| matches!(end.role, Role::Server | Role::Machine)) {
+        if let Some(index) = self
+            .policy
+            .domain_index()
+            .filter(|_| matches!(end.role, RecordedEndKind::Server | RecordedEndKind::Machine))
+        {
             let names = end.domains.iter().chain(aliases.into_iter().flatten());
-            by_domain.extend(names.flat_map(|name| index.matching(name, end.role == Role::Server)));
+            by_domain.extend(names.flat_map(|name| index.matching(name, end.role == RecordedEndKind::Server)));
         }
-        let refusals = (0..).zip(self.policy.rules()).filter(|(_, rule)| rule.action != Action::Allow);
+        let refusals = (0..).zip(self.policy.rules()).filter(|(_, rule)| rule.action != FilterAction::Allow);
         if aliases.is_none() && !end.domains.is_empty() {
             let may_be_alias = refusals
                 .filter(|(position, rule)| matches!(rule.to, Selector::Domain(_)) && !by_domain.contains(position));
             uncertain.extend(may_be_alias.map(|(position, _)| position));
-        } else if end.circumstance == Some(Circumstance::StandIn) {
+        } else if end.circumstance == Some(EndAttribute::StandIn) {
             // The kernel applies refusals to the real sender, which is not recorded.
             uncertain.extend(refusals.filter(|(_, rule)| rule.from != Selector::Any).map(|(position, _)| position));
         }
@@ -128,10 +133,10 @@ impl RecordedFilter {
     pub fn decide(&self, flow: &RecordedFlow, from: &FilteredEnd<'_>, to: &FilteredEnd<'_>) -> FilterDecision {
         let (policy, matcher) = (&self.policy, &self.policy.matcher);
         let by_default = self.by_default(flow, from.end);
-        let are_devices = [from, to].map(|it| it.end.role == Role::Device);
+        let are_devices = [from, to].map(|it| it.end.role == RecordedEndKind::Device);
         let device_flow = DeviceFlow::recorded(policy.rules(), are_devices, by_default);
 
-        let is_expired = to.end.circumstance == Some(Circumstance::Expired);
+        let is_expired = to.end.circumstance == Some(EndAttribute::Expired);
         policy.as_if_renewed(is_expired, |age| {
             let named = if is_expired && age == FlowAge::New { &to.named } else { &to.with_domains };
             let destination = matcher.destinations.lookup(to.address, named, &to.uncertain);
@@ -160,7 +165,7 @@ impl RecordedFilter {
     pub fn open_dns_warnings(&self) -> Vec<String> {
         let rules = self.policy.rules();
         let is_closed = self.policy.default_policy() == DefaultPolicy::Deny;
-        let confines = |rule: &&Rule| {
+        let confines = |rule: &&FilterRule| {
             refuses_all(rule) && is_wide(&rule.to) || is_closed && matches!(rule.to, Selector::Domain(_))
         };
         let mut sources = Vec::from_iter(rules.iter().filter(confines).map(|rule| &rule.from));
@@ -171,7 +176,9 @@ impl RecordedFilter {
         let warning = |source: &Selector| {
             let end = container_of(source)?;
             let end = self.end(&end, FlowEnd::Source, Prefix::host(end.address), None);
-            let is_own = |rule: &&Rule| rule.action == Action::Allow && [source, &Selector::Any].contains(&&rule.from);
+            let is_own = |rule: &&FilterRule| {
+                rule.action == FilterAction::Allow && [source, &Selector::Any].contains(&&rule.from)
+            };
             let position = match self.judge_lookup(&end, UNNAMED) {
                 LookupVerdict::Unconcerned => "at the end".to_owned(),
                 // One that may reach the outside, and has no domains, is not meant to be confined to any names.
@@ -199,8 +206,8 @@ impl RecordedFilter {
 
     /// The rules that match an end by its labels and names.
     fn named_rules(&self, end: &RecordedEnd, network: &str, side: FlowEnd) -> Vec<u32> {
-        let mut labels: Labels = end.labels.clone();
-        let device = (end.role == Role::Device).then_some((DEVICE, end.name.as_str()));
+        let mut labels: LabelSet = end.labels.clone();
+        let device = (end.role == RecordedEndKind::Device).then_some((DEVICE, end.name.as_str()));
         let services = end.services.iter().map(|name| (SERVICE, name.as_str()));
         for (kind, name) in [(HOST, end.host.as_str()), (NETWORK, network)].into_iter().chain(device).chain(services) {
             labels.insert(format!("{kind}{name}"), String::new());
@@ -212,16 +219,16 @@ impl RecordedFilter {
 
     fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> FilterDecision {
         match self.policy.closing_rule {
-            Some(rule) if from.circumstance == Some(Circumstance::StandIn) => {
-                FilterDecision { action: Action::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
+            Some(rule) if from.circumstance == Some(EndAttribute::StandIn) => {
+                FilterDecision { action: FilterAction::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
             }
-            Some(rule) if from.role == Role::Anyone => {
-                FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }
+            Some(rule) if from.role == RecordedEndKind::Anyone => {
+                FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }
             }
             _ if flow.passes_under(self.policy.default_policy()) => {
-                FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Open) }
+                FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Open) }
             }
-            _ => FilterDecision { action: Action::Deny, by: DecidedBy::Default(DefaultReason::Deny) },
+            _ => FilterDecision { action: FilterAction::Deny, by: DecidedBy::Default(DefaultReason::Deny) },
         }
     }
 }
@@ -239,7 +246,7 @@ fn as_label(selector: &Selector) -> Selector {
 
 /// A container that a selector matches, and as few others as possible do.
 fn container_of(selector: &Selector) -> Option<RecordedEnd> {
-    let mut end = RecordedEnd::at(Role::Container, IpAddr::from([0; 4]));
+    let mut end = RecordedEnd::at(RecordedEndKind::Container, IpAddr::from([0; 4]));
     match selector {
         Selector::Any => {}
         Selector::Prefix(prefix) => end.address = prefix.addr(),

@@ -5,7 +5,7 @@
 
 use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
+use overlay_wire::policy::{FilterAction, FilterRule, PortRange, RequestCheck, RequestMatcher};
 
 use super::learned_names::FlowAge;
 use super::matcher::RuleMatches;
@@ -27,8 +27,8 @@ pub enum RequestInspection {
 #[derive(Clone, Copy, Debug)]
 struct CoveringRule<'a> {
     by: RuleSource<'a>,
-    action: Action,
-    requests: Option<&'a Requests>,
+    action: FilterAction,
+    requests: Option<&'a RequestMatcher>,
     is_audited: bool,
 }
 
@@ -41,7 +41,7 @@ enum RuleSource<'a> {
 }
 
 /// The ports that rules about requests name.
-pub(super) fn guarded_ports(rules: &[Rule]) -> Vec<PortRange> {
+pub(super) fn guarded_ports(rules: &[FilterRule]) -> Vec<PortRange> {
     let guarded = rules.iter().filter(|rule| rule.options.http.is_some());
     joined(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
 }
@@ -71,12 +71,12 @@ impl CompiledPolicy {
         self.walk(tuple, ends, labels, &mut |CoveringRule { by, action, requests, is_audited }| {
             let by = match by {
                 // Labels can be forgotten while a connection lasts, and a rule that only might match allows nothing.
-                RuleSource::Rule(_, Some(_)) | RuleSource::Policy(_, Some(_)) if action == Action::Allow => {
+                RuleSource::Rule(_, Some(_)) | RuleSource::Policy(_, Some(_)) if action == FilterAction::Allow => {
                     let by = "labels that are not known yet".to_owned();
                     return checks.push(RequestCheck {
                         by,
-                        action: Action::Deny,
-                        requests: Some(Requests::default()),
+                        action: FilterAction::Deny,
+                        requests: Some(RequestMatcher::default()),
                         is_audited: is_audited || !is_enforced,
                     });
                 }
@@ -91,10 +91,10 @@ impl CompiledPolicy {
         if checks.iter().all(|check| check.requests.is_none()) {
             return Vec::new();
         }
-        let limiting = checks.iter().filter(|it| it.action == Action::Allow).min_by_key(|it| it.is_audited);
+        let limiting = checks.iter().filter(|it| it.action == FilterAction::Allow).min_by_key(|it| it.is_audited);
         let rest = limiting.filter(|_| checks.iter().all(|it| it.requests.is_some())).map(|limiting| {
             let by = format!("{}, which allows only other requests", limiting.by);
-            RequestCheck { by, action: Action::Deny, requests: None, is_audited: false }
+            RequestCheck { by, action: FilterAction::Deny, requests: None, is_audited: false }
         });
         checks.extend(rest);
         checks
@@ -104,7 +104,7 @@ impl CompiledPolicy {
     #[inline]
     pub(super) fn first_deciding(&self, matches: &RuleMatches<'_>, from: u32) -> Option<u32> {
         let mut found = matches.first(from)?;
-        while !self.guarded_ports.is_empty() && self.rule(found).is_some_and(Rule::leaves_connections) {
+        while !self.guarded_ports.is_empty() && self.rule(found).is_some_and(FilterRule::leaves_connections) {
             found = matches.first(found + 1)?;
         }
         Some(found)
@@ -129,10 +129,10 @@ impl CompiledPolicy {
             }
         });
         match awaited.filter(|_| inspection == RequestInspection::Enforced) {
-            Some(by) => Some(FilterDecision { action: Action::Deny, by }),
-            None => {
-                enforced.filter(|_| ends.1 != EndClass::Member).map(|by| FilterDecision { action: Action::Reject, by })
-            }
+            Some(by) => Some(FilterDecision { action: FilterAction::Deny, by }),
+            None => enforced
+                .filter(|_| ends.1 != EndClass::Member)
+                .map(|by| FilterDecision { action: FilterAction::Reject, by }),
         }
     }
 
@@ -166,19 +166,19 @@ impl CompiledPolicy {
             if requests.is_none() && unknown.is_none() {
                 return;
             }
-            is_admitted |= rule.action == Action::Allow && unknown.is_none();
+            is_admitted |= rule.action == FilterAction::Allow && unknown.is_none();
             next = number + 1;
         }
         // The pod policy is asked only about a connection that no rule decides.
         if let Some(pod_policy) = self.pod_policy.as_ref().filter(|_| self.has_request_policies && !is_admitted) {
             pod_policy.allowed_requests(tuple, &mut |line| {
                 let (by, requests) = (RuleSource::Policy(line.policy, line.unknown), Some(line.requests));
-                visit(CoveringRule { by, action: Action::Allow, requests, is_audited: line.is_audited });
+                visit(CoveringRule { by, action: FilterAction::Allow, requests, is_audited: line.is_audited });
             });
         }
     }
 
-    fn rule(&self, number: u32) -> Option<&Rule> {
+    fn rule(&self, number: u32) -> Option<&FilterRule> {
         self.set.rules.get(number as usize)
     }
 }
@@ -229,7 +229,10 @@ mod tests {
         assert!(!decide("deny tcp/80 from any to any http DELETE\ndefault deny", MEMBERS).allows());
         assert!(decide("allow tcp/80 from any to any http GET\ndefault deny", MEMBERS).allows());
         for to in [EndClass::Host, EndClass::Outside, EndClass::Foreign, EndClass::Behind] {
-            assert_eq!(decide("allow tcp/80 from any to any http GET", (EndClass::Member, to)).action, Action::Reject);
+            assert_eq!(
+                decide("allow tcp/80 from any to any http GET", (EndClass::Member, to)).action,
+                FilterAction::Reject
+            );
             assert!(decide("allow tcp/80 from any to any http GET audit", (EndClass::Member, to)).allows());
         }
     }

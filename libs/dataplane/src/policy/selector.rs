@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, Rule, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, Selector};
 
 use super::{HostResolver, PolicyWarning};
 
@@ -68,7 +68,7 @@ pub(super) struct ResolvedNames {
 }
 
 impl ResolvedNames {
-    pub(super) fn of(rules: &[Rule], hosts: &impl HostResolver) -> Self {
+    pub(super) fn of(rules: &[FilterRule], hosts: &impl HostResolver) -> Self {
         let names = rules.iter().flat_map(|rule| [&rule.from, &rule.to]).filter(|end| is_name(end));
         let withheld = names.clone().filter(|name| is_withheld(name, hosts)).cloned().collect();
         Self { prefixes: names.map(|name| (name.clone(), look_up(name, hosts))).collect(), withheld }
@@ -88,8 +88,8 @@ pub(super) fn is_name(selector: &Selector) -> bool {
 }
 
 /// Whether a rule would allow something to a host that has not been granted its name. It matches nothing then.
-pub(super) fn is_suspended(rule: &Rule, hosts: &impl HostResolver) -> bool {
-    rule.action == Action::Allow && (is_withheld(&rule.from, hosts) || is_withheld(&rule.to, hosts))
+pub(super) fn is_suspended(rule: &FilterRule, hosts: &impl HostResolver) -> bool {
+    rule.action == FilterAction::Allow && (is_withheld(&rule.from, hosts) || is_withheld(&rule.to, hosts))
 }
 
 fn is_withheld(selector: &Selector, hosts: &impl HostResolver) -> bool {

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, PolicySet, Rule, RuleOptions, Selector};
+use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
 
 use super::host_rule::{HostRule, LocalEnds, within};
 use super::selector::{AddressSet, is_suspended};
@@ -44,7 +44,7 @@ impl SenderRules {
     pub(super) fn near_and_far(set: &PolicySet, ends: &LocalEnds<'_, impl HostResolver>, is_node: bool) -> [Self; 2] {
         let closing_rule = closing_rule(set).filter(|_| !is_node);
         let mut both = [(); 2].map(|()| Self { rules: Vec::new(), closing_rule });
-        let refuses = |rule: &Rule| rule.action != Action::Allow && !rule.leaves_connections();
+        let refuses = |rule: &FilterRule| rule.action != FilterAction::Allow && !rule.leaves_connections();
         let length = if closing_rule.is_some() {
             Some(set.rules.len())
         } else {
@@ -73,7 +73,7 @@ impl SenderRules {
         }
 
         for list in both.iter_mut().filter(|list| list.closing_rule.is_none()) {
-            let last = list.rules.iter().rposition(|line| line.rule.action != Action::Allow);
+            let last = list.rules.iter().rposition(|line| line.rule.action != FilterAction::Allow);
             list.rules.truncate(last.map_or(0, |at| at + 1));
         }
         both
@@ -90,13 +90,13 @@ impl SenderRules {
         let snat_address = snat_addresses.iter().find(|address| from.contains(**address));
         let (senders, action) = match (rule.action, &rule.from, snat_address) {
             // A rule that names the SNAT address is meant for everybody behind it. A wider one opens no closed port to them.
-            (Action::Allow, Selector::Prefix(named), Some(address))
+            (FilterAction::Allow, Selector::Prefix(named), Some(address))
                 if self.closing_rule.is_none() || *named == Prefix::host(*address) =>
             {
-                (AddressSet::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
+                (AddressSet::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), FilterAction::Allow)
             }
             // The packet path applies this refusal itself, after any exception that is made for the SNAT address.
-            (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), Action::Allow),
+            (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), FilterAction::Allow),
             _ => (from.clone(), rule.action),
         };
         let own =
@@ -137,7 +137,9 @@ impl SenderRules {
         };
         match self.rules.iter().find(matches) {
             Some(line) => line.rule.refusal(),
-            None => self.closing_rule.map(|rule| FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+            None => {
+                self.closing_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
+            }
         }
     }
 }
@@ -146,7 +148,7 @@ impl SenderRules {
 #[derive(Clone, Copy)]
 struct ResolvedSender<'a> {
     number: u32,
-    rule: &'a Rule,
+    rule: &'a FilterRule,
     from: &'a AddressSet,
     containers: &'a [Prefix],
 }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, PolicySet, Protocol, Rule};
+use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, RuleProtocol};
 
 use super::selector::{AddressSet, resolve};
 use super::{FlowTuple, HostResolver};
@@ -26,9 +26,9 @@ impl ServedPorts {
     #[must_use]
     pub fn new(registered: BTreeSet<SocketAddr>, set: &PolicySet, hosts: &impl HostResolver) -> Self {
         let mut open = registered.clone();
-        let allows_tcp = |rule: &Rule| {
-            rule.action == Action::Allow
-                && [Protocol::Any, Protocol::TCP].contains(&rule.protocol)
+        let allows_tcp = |rule: &FilterRule| {
+            rule.action == FilterAction::Allow
+                && [RuleProtocol::Any, RuleProtocol::TCP].contains(&rule.protocol)
                 && !rule.names_device()
         };
         for (index, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {

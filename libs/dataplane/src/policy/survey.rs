@@ -3,23 +3,23 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::Rule;
+use overlay_wire::policy::FilterRule;
 
 use super::{CompiledPolicy, DeviceAccessTable, FlowTuple, LabelUse};
 
 impl CompiledPolicy {
     /// The rules that may match some traffic from an address.
-    pub fn rules_from(&self, source: IpAddr) -> impl Iterator<Item = &Rule> {
+    pub fn rules_from(&self, source: IpAddr) -> impl Iterator<Item = &FilterRule> {
         self.rules_at(self.matcher.source(source).all())
     }
 
     /// The rules that may match some traffic to an address.
-    pub fn rules_to(&self, destination: IpAddr) -> impl Iterator<Item = &Rule> {
+    pub fn rules_to(&self, destination: IpAddr) -> impl Iterator<Item = &FilterRule> {
         self.rules_at(self.matcher.destination(destination).all())
     }
 
     /// The rules that may match some traffic between two addresses, apart from those about domains.
-    pub fn rules_between(&self, src: IpAddr, dst: IpAddr) -> impl Iterator<Item = &Rule> {
+    pub fn rules_between(&self, src: IpAddr, dst: IpAddr) -> impl Iterator<Item = &FilterRule> {
         let matches =
             self.matcher.lookup(&FlowTuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
         let first = matches.first_between_ends(0);
@@ -47,7 +47,7 @@ impl CompiledPolicy {
         &self.devices
     }
 
-    fn rules_at(&self, indexes: impl Iterator<Item = u32>) -> impl Iterator<Item = &Rule> {
+    fn rules_at(&self, indexes: impl Iterator<Item = u32>) -> impl Iterator<Item = &FilterRule> {
         indexes.filter_map(|index| self.set.rules.get(index as usize))
     }
 }

@@ -3,7 +3,7 @@
 use overlay_wire::policy::Selector;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_wire::policy::{PortRange, Protocol, RuleOptions};
+use overlay_wire::policy::{PortRange, RuleOptions, RuleProtocol};
 use proptest::prelude::*;
 
 use super::*;
@@ -53,7 +53,7 @@ fn walk(set: &PolicySet, tuple: &FlowTuple) -> Option<u32> {
 fn hosts_ping_each_other_whatever_the_rules_say() {
     let policy = policy("default deny\ndeny any from any to any\n").with_hosts([ip("10.42.1.1"), ip("10.42.2.1")]);
     let passes = |src: &str, dst: &str, number: u8| {
-        policy.decide(&tuple(src, dst, number, 0), EndClass::Member, EndClass::Host).action == Action::Allow
+        policy.decide(&tuple(src, dst, number, 0), EndClass::Member, EndClass::Host).action == FilterAction::Allow
     };
     assert!(passes("10.42.2.1", "10.42.1.1", protocol::ICMP));
     assert!(!passes("10.42.2.1", "10.42.1.1", protocol::UDP));
@@ -69,10 +69,10 @@ fn first_match_decides_then_the_default() {
     );
     let decide = |t: FlowTuple| policy.decide(&t, EndClass::Member, EndClass::Member);
     let rule = |action, index| FilterDecision { action, by: DecidedBy::Rule(index) };
-    assert_eq!(decide(tuple("10.42.1.5", "10.42.2.9", 6, 22)), rule(Action::Deny, 0));
-    assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 6, 22)), rule(Action::Allow, 1));
-    assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 17, 22)), rule(Action::Reject, 2));
-    let by_default = FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Members) };
+    assert_eq!(decide(tuple("10.42.1.5", "10.42.2.9", 6, 22)), rule(FilterAction::Deny, 0));
+    assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 6, 22)), rule(FilterAction::Allow, 1));
+    assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 17, 22)), rule(FilterAction::Reject, 2));
+    let by_default = FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Members) };
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.8", 17, 22)), by_default);
 }
 
@@ -160,15 +160,15 @@ fn any_selector() -> impl Strategy<Value = Selector> {
 
 prop_compose! {
     fn any_rule()(
-        action in prop_oneof![Just(Action::Allow), Just(Action::Deny), Just(Action::Reject)],
-        protocol in prop_oneof![Just(Protocol::Any), Just(Protocol::TCP), Just(Protocol::UDP), Just(Protocol::ICMP)],
+        action in prop_oneof![Just(FilterAction::Allow), Just(FilterAction::Deny), Just(FilterAction::Reject)],
+        protocol in prop_oneof![Just(RuleProtocol::Any), Just(RuleProtocol::TCP), Just(RuleProtocol::UDP), Just(RuleProtocol::ICMP)],
         ports in proptest::collection::vec((1u16..100, 1u16..100), 0..3),
         from in any_selector(),
         to in any_selector(),
-    ) -> Rule {
+    ) -> FilterRule {
         let range = |(a, b): (u16, u16)| PortRange::new(a.min(b), a.max(b)).expect("ordered");
         let ports = if protocol.has_ports() { ports.into_iter().map(range).collect() } else { Vec::new() };
-        Rule { action, protocol, ports, from, to, options: RuleOptions::default() }
+        FilterRule { action, protocol, ports, from, to, options: RuleOptions::default() }
     }
 }
 
@@ -185,7 +185,7 @@ fn any_end() -> impl Strategy<Value = Selector> {
 }
 
 /// Interprets the rules in order. Returns the action, and whether labels are missing for it.
-fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (Action, bool) {
+fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (FilterAction, bool) {
     let identities = identities(&LABELS);
     let matches = |selector: &Selector, address: IpAddr| match selector {
         Selector::Any => Some(true),
@@ -199,7 +199,7 @@ fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (Action, bool) {
         | Selector::Published => Some(false),
     };
     let mut open = Vec::new();
-    let by_default = if set.default == DefaultPolicy::Open { Action::Allow } else { Action::Deny };
+    let by_default = if set.default == DefaultPolicy::Open { FilterAction::Allow } else { FilterAction::Deny };
     let mut last = by_default;
     for rule in &set.rules {
         let ports = rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(tuple.dst_port));
@@ -215,7 +215,7 @@ fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (Action, bool) {
             _ => open.push(rule.action),
         }
     }
-    if open.iter().all(|action| *action == last) { (last, false) } else { (Action::Deny, true) }
+    if open.iter().all(|action| *action == last) { (last, false) } else { (FilterAction::Deny, true) }
 }
 
 proptest! {
@@ -245,7 +245,7 @@ proptest! {
         default in prop_oneof![Just(DefaultPolicy::Deny), Just(DefaultPolicy::Open)],
         earlier in proptest::collection::btree_map(0..LABELLED.len(), 0..LABELS.len(), 0..5),
     ) {
-        let rules = rules.into_iter().map(|(rule, from, to)| Rule { from, to, ..rule }).collect();
+        let rules = rules.into_iter().map(|(rule, from, to)| FilterRule { from, to, ..rule }).collect();
         let set = PolicySet { default, rules };
         let compiled = CompiledPolicy::compile(&set, &FixedIdentities(identities(&LABELS)));
         let earlier: Vec<_> = earlier.into_iter().map(|(address, labels)| (LABELLED[address], LABELS[labels].1)).collect();

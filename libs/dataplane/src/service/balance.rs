@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use overlay_wire::service::Algorithm;
+use overlay_wire::service::BalancingAlgorithm;
 
 use super::table::{Backend, Frontend};
 
@@ -49,7 +49,7 @@ impl Frontend {
 
     fn choose(&self, inputs: &PickInputs, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
         let first = match self.algorithm {
-            Algorithm::RoundRobin => {
+            BalancingAlgorithm::RoundRobin => {
                 for _ in 0..self.round.len() {
                     let position = self.state.round_position.fetch_add(1, Ordering::Relaxed);
                     let at = self.round[(position % self.round.len() as u64) as usize];
@@ -60,25 +60,30 @@ impl Frontend {
                 }
                 return None;
             }
-            Algorithm::Random => self.weighted(inputs.random),
-            Algorithm::LeastConnections | Algorithm::Ewma => {
+            BalancingAlgorithm::Random => self.weighted(inputs.random),
+            BalancingAlgorithm::LeastConnections | BalancingAlgorithm::Ewma => {
                 // Draw two different backends, or a slow one would get every flow for which it is drawn twice.
                 let a = self.weighted(inputs.random)?;
                 let b = self.weighted(inputs.random.rotate_left(32))?;
                 let b = if std::ptr::eq(a, b) { self.after(a, fits).unwrap_or(a) } else { b };
                 let burden = |backend: &Backend| {
-                    if self.algorithm == Algorithm::Ewma { backend.delay() } else { backend.load() }
+                    if self.algorithm == BalancingAlgorithm::Ewma { backend.delay() } else { backend.load() }
                 };
-                let is_measured = self.algorithm == Algorithm::Ewma && inputs.random.is_multiple_of(SLOWER_ONE_IN);
+                let is_measured =
+                    self.algorithm == BalancingAlgorithm::Ewma && inputs.random.is_multiple_of(SLOWER_ONE_IN);
                 match (fits(a), fits(b)) {
                     (true, true) => return Some(if (burden(a) <= burden(b)) != is_measured { a } else { b }),
                     (true, false) => Some(a),
                     _ => Some(b),
                 }
             }
-            Algorithm::Maglev | Algorithm::SourceHash if inputs.is_admission_probe => self.weighted(inputs.random),
-            Algorithm::Maglev => self.maglev().map(|table| &self.backends()[table.pick(inputs.flow_hash)]),
-            Algorithm::SourceHash => self.maglev().map(|table| &self.backends()[table.pick(inputs.client_hash)]),
+            BalancingAlgorithm::Maglev | BalancingAlgorithm::SourceHash if inputs.is_admission_probe => {
+                self.weighted(inputs.random)
+            }
+            BalancingAlgorithm::Maglev => self.maglev().map(|table| &self.backends()[table.pick(inputs.flow_hash)]),
+            BalancingAlgorithm::SourceHash => {
+                self.maglev().map(|table| &self.backends()[table.pick(inputs.client_hash)])
+            }
         }?;
         if fits(first) {
             return Some(first);
@@ -129,7 +134,7 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
     use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-    fn frontend(algorithm: Algorithm, weights: &[u16]) -> Frontend {
+    fn frontend(algorithm: BalancingAlgorithm, weights: &[u16]) -> Frontend {
         let backends = weights.iter().enumerate().map(|(at, weight)| Backend {
             id: format!("web-{at}").into(),
             address: format!("10.42.2.{}:8080", at + 1).parse().expect("an address"),
@@ -165,9 +170,9 @@ mod tests {
 
     #[test]
     fn round_robin_differs_by_at_most_one_and_weights_are_exact_in_every_window() {
-        let even = shares(&picks(&frontend(Algorithm::RoundRobin, &[1; 7]), 10_000, 1), 7);
+        let even = shares(&picks(&frontend(BalancingAlgorithm::RoundRobin, &[1; 7]), 10_000, 1), 7);
         assert!(even.iter().max().unwrap() - even.iter().min().unwrap() <= 1, "{even:?}");
-        let weighted = picks(&frontend(Algorithm::RoundRobin, &[5, 1, 1]), 700, 1);
+        let weighted = picks(&frontend(BalancingAlgorithm::RoundRobin, &[5, 1, 1]), 700, 1);
         for window in weighted.windows(7) {
             assert_eq!(shares(window, 3), [5, 1, 1]);
         }
@@ -180,7 +185,8 @@ mod tests {
         for (weights, limit) in [(&[1u16, 1, 1, 1][..], 16.27), (&[3, 2, 1][..], 13.82)] {
             let sum: u16 = weights.iter().sum();
             for seed in 1..4 {
-                let shares = shares(&picks(&frontend(Algorithm::Random, weights), 10_000, seed), weights.len());
+                let shares =
+                    shares(&picks(&frontend(BalancingAlgorithm::Random, weights), 10_000, seed), weights.len());
                 let chi: f64 = shares
                     .iter()
                     .zip(weights)
@@ -196,7 +202,7 @@ mod tests {
 
     #[test]
     fn least_connections_leaves_a_slow_backend_alone() {
-        let frontend = frontend(Algorithm::LeastConnections, &[1; 4]);
+        let frontend = frontend(BalancingAlgorithm::LeastConnections, &[1; 4]);
         // Flows end at once, but those of the first stay ten times as long.
         let mut ends: Vec<(u32, usize)> = Vec::new();
         let mut rng = ChaCha8Rng::seed_from_u64(9);
@@ -230,7 +236,7 @@ mod tests {
 
     #[test]
     fn slower_backend_is_measured_again_now_and_then() {
-        let frontend = frontend(Algorithm::Ewma, &[1; 2]);
+        let frontend = frontend(BalancingAlgorithm::Ewma, &[1; 2]);
         frontend.backends()[0].state.note_latency(80_000, 0);
         frontend.backends()[1].state.note_latency(1000, 0);
         let shares = shares(&picks(&frontend, 10_000, 1), 2);
@@ -239,7 +245,7 @@ mod tests {
 
     #[test]
     fn those_that_may_not_are_passed_over_and_the_last_one_is_kept() {
-        for (algorithm, name) in Algorithm::NAMES {
+        for (algorithm, name) in BalancingAlgorithm::NAMES {
             assert_eq!(name.parse(), Ok(algorithm));
             assert_eq!(algorithm.to_string(), name);
             let frontend = frontend(algorithm, &[1, 1, 1, 0]);
@@ -262,6 +268,6 @@ mod tests {
             assert!(hashes().all(|hash| picked(hash).is_some_and(|id| id != "web-3")), "{name}");
             assert!(hashes().all(|hash| frontend.pick(&inputs(hash), |it| &*it.id == "web-3").is_none()), "{name}");
         }
-        assert!("fastest".parse::<Algorithm>().unwrap_err().to_string().contains("least_conn"));
+        assert!("fastest".parse::<BalancingAlgorithm>().unwrap_err().to_string().contains("least_conn"));
     }
 }

@@ -25,7 +25,7 @@ use super::saved::SavedFlow;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
 use super::tickets::{MeshLeg, TicketTable};
 use crate::slots::SharedSlots;
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
@@ -246,8 +246,8 @@ impl NatFlow {
     pub(crate) fn is_inward(&self) -> bool {
         match &self.leg {
             MeshLeg::None => false,
-            MeshLeg::ToProxy(ticket) => Side::of(ticket.address) == Some(Side::Server),
-            MeshLeg::FromProxy(_) => Side::of(self.vip.ip()) == Some(Side::Server),
+            MeshLeg::ToProxy(ticket) => MeshSide::of(ticket.address) == Some(MeshSide::Server),
+            MeshLeg::FromProxy(_) => MeshSide::of(self.vip.ip()) == Some(MeshSide::Server),
         }
     }
 

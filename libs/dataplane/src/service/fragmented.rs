@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use overlay_wire::packet::Headers;
-use overlay_wire::rewrite::Ends;
+use overlay_wire::rewrite::AddressRewrite;
 
 const MAX_DATAGRAMS: usize = 4096;
 /// Datagrams of one source remembered: an eighth.
@@ -37,7 +37,7 @@ impl DatagramKey {
 
 #[derive(Debug)]
 struct DatagramEntry {
-    ends: Ends,
+    ends: AddressRewrite,
     until_ms: u64,
     first: FirstFragment,
 }
@@ -69,7 +69,7 @@ pub(super) struct FragmentTranslations {
 
 impl FragmentTranslations {
     /// Remembers the translation of a datagram's first fragment, if there is space.
-    pub(super) fn remember(&mut self, headers: &Headers, ends: &Ends, now_ms: u64) {
+    pub(super) fn remember(&mut self, headers: &Headers, ends: &AddressRewrite, now_ms: u64) {
         self.insert(
             headers,
             DatagramEntry { ends: *ends, until_ms: now_ms + TIME_MS, first: FirstFragment::Translated },
@@ -78,7 +78,7 @@ impl FragmentTranslations {
     }
 
     /// Does the same for a first fragment that must wait for the last; false if there is no room.
-    pub(super) fn keep(&mut self, headers: &Headers, packet: &[u8], ends: &Ends, now_ms: u64) -> bool {
+    pub(super) fn keep(&mut self, headers: &Headers, packet: &[u8], ends: &AddressRewrite, now_ms: u64) -> bool {
         let known =
             || DatagramEntry { ends: *ends, until_ms: now_ms + TIME_MS, first: FirstFragment::Pending(packet.into()) };
         self.pending_bytes + packet.len() <= MAX_PENDING_BYTES && self.insert(headers, known(), now_ms)
@@ -132,7 +132,7 @@ impl FragmentTranslations {
     }
 
     /// The translation for a later fragment; `None` if the first fragment is unknown.
-    pub(super) fn ends_of(&mut self, headers: &Headers, now_ms: u64) -> Option<Ends> {
+    pub(super) fn ends_of(&mut self, headers: &Headers, now_ms: u64) -> Option<AddressRewrite> {
         let DatagramEntry { ends, until_ms: until, .. } = self.datagrams.get_mut(&DatagramKey::of(headers)?)?;
         if *until <= now_ms {
             return None;

@@ -34,7 +34,7 @@ use crate::tables::PacketTables;
 pub use handover::FlowTranslation;
 pub use log::{EndedFlow, FlowEnding, FlowLog};
 pub use mesh_table::{MeshFrontend, MeshTable};
-pub use overlay_wire::service::Algorithm;
+pub use overlay_wire::service::BalancingAlgorithm;
 pub use recent::{PersistentMemory, RECENT_WORDS, RecentFlows};
 pub use saved::SavedFlow;
 pub use table::{

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
-use overlay_wire::service::Algorithm;
+use overlay_wire::service::BalancingAlgorithm;
 use parking_lot::MutexGuard;
 
 use super::NatContext;
@@ -462,8 +462,8 @@ pub(super) fn predict(flows: &NatTable, frontend: &Frontend, client: IpAddr, now
     {
         return Some(backend.id.to_string());
     }
-    let is_by_client = frontend.algorithm == Algorithm::SourceHash
-        || frontend.algorithm == Algorithm::Maglev && frontend.affinity.is_some();
+    let is_by_client = frontend.algorithm == BalancingAlgorithm::SourceHash
+        || frontend.algorithm == BalancingAlgorithm::Maglev && frontend.affinity.is_some();
     let key = NatKey { protocol: frontend.protocol, src: SocketAddr::new(client, 0), dst: frontend.vip };
     let found = is_by_client.then(|| frontend.pick(&pick_inputs(flows, frontend, &key, 0, now_ms), |it| takes(&it)))?;
     found.map(|backend| backend.id.to_string())

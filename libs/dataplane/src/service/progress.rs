@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use overlay_wire::packet::{Headers, Sctp};
+use overlay_wire::packet::{Headers, SctpHeader};
 
 use super::flows::{NatFlow, NatPhase, is_connection};
 use super::opening::FlowTime;
@@ -97,15 +97,15 @@ fn note_answer(flow: &mut NatFlow, now: FlowTime) {
 }
 
 /// Notes an SCTP packet's tag, and the end of the association.
-fn note_chunk(flow: &mut NatFlow, sctp: &Sctp, from: FlowSide) {
+fn note_chunk(flow: &mut NatFlow, sctp: &SctpHeader, from: FlowSide) {
     if ends_association(&mut flow.expects, sctp, from as usize) {
-        flow.fins = if sctp.chunk == Sctp::ABORT { 0 } else { 3 };
+        flow.fins = if sctp.chunk == SctpHeader::ABORT { 0 } else { 3 };
         flow.enter(NatPhase::Closing);
     }
 }
 
 /// A backend keeps no state for an INIT, so the association is open only once it has accepted the cookie.
-fn note_backend_chunk(flow: &mut NatFlow, sctp: &Sctp, now: FlowTime) -> bool {
+fn note_backend_chunk(flow: &mut NatFlow, sctp: &SctpHeader, now: FlowTime) -> bool {
     note_chunk(flow, sctp, FlowSide::Backend);
     if flow.phase == NatPhase::Opening {
         note_answer(flow, now);

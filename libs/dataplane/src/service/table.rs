@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_wire::Prefix;
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
-use overlay_wire::service::{Algorithm, ServiceLimits};
+use overlay_wire::service::{BalancingAlgorithm, ServiceLimits};
 
 use super::connect_results::ConnectResults;
 use super::log::FlowLog;
@@ -187,7 +187,7 @@ pub struct Frontend {
     /// IP protocol number: TCP or UDP.
     pub protocol: u8,
     /// How a backend is chosen.
-    pub algorithm: Algorithm,
+    pub algorithm: BalancingAlgorithm,
     /// The session affinity timeout; `None` without affinity.
     pub affinity: Option<Duration>,
     /// How often a connect that failed is tried at another backend.
@@ -266,7 +266,7 @@ pub struct NodeAddresses {
 #[derive(Clone, Debug)]
 pub struct FrontendOptions {
     /// How a backend is chosen.
-    pub algorithm: Algorithm,
+    pub algorithm: BalancingAlgorithm,
     /// The session affinity timeout; `None` without affinity.
     pub affinity: Option<Duration>,
     /// How often a connect that failed is tried at another backend.
@@ -277,7 +277,7 @@ pub struct FrontendOptions {
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
     pub slow_start: Duration,
-    /// The most backends that are kept. Only [`Algorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
+    /// The most backends that are kept. Only [`BalancingAlgorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
     pub max_backends: usize,
     /// The treatment of connections to a backend that is no longer listed.
     pub unlisted: UnlistedAction,
@@ -292,7 +292,7 @@ impl Default for FrontendOptions {
         let outlier = OutlierSettings::default();
         let (limits, slow_start) = (ServiceLimits::default(), Duration::ZERO);
         Self {
-            algorithm: Algorithm::Maglev,
+            algorithm: BalancingAlgorithm::Maglev,
             affinity: None,
             retries: 2,
             outlier,
@@ -321,7 +321,8 @@ impl Frontend {
         backends.truncate(options.max_backends);
         let weights = || backends.iter().map(Backend::share);
         // A round takes quadratic time to build.
-        let round = if options.algorithm == Algorithm::RoundRobin { weights::round(weights()) } else { Vec::new() };
+        let round =
+            if options.algorithm == BalancingAlgorithm::RoundRobin { weights::round(weights()) } else { Vec::new() };
         let cumulative = weights::cumulative(weights());
         let mut by_address: Vec<usize> = (0..backends.len()).collect();
         by_address.sort_by_key(|at| backends[*at].address);

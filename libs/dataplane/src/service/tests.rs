@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use overlay_wire::icmp::{IcmpError, Quote, build_error};
+use overlay_wire::icmp::{IcmpError, QuotedPacket, build_error};
 use overlay_wire::packet::{Headers, protocol};
-use overlay_wire::rewrite::Sums;
+use overlay_wire::rewrite::ChecksumState;
 use overlay_wire::service::ServiceLimits;
 use overlay_wire::{Prefix, checksum};
 
@@ -106,7 +106,8 @@ impl Host {
 
     fn forward(&mut self, packet: &mut [u8]) -> ForwardOutcome {
         let headers = Headers::parse(packet).expect("a valid packet");
-        let outcome = self.translator.forward(self.context(), &headers, packet, Sums::Complete, self.world.now);
+        let outcome =
+            self.translator.forward(self.context(), &headers, packet, ChecksumState::Complete, self.world.now);
         if outcome == ForwardOutcome::Translated {
             check(packet);
         }
@@ -115,7 +116,8 @@ impl Host {
 
     fn backward(&mut self, packet: &mut [u8]) -> BackwardOutcome {
         let headers = Headers::parse(packet).expect("a valid packet");
-        let back = self.translator.backward(self.context(), &headers, packet, Sums::Complete, false, self.world.now);
+        let back =
+            self.translator.backward(self.context(), &headers, packet, ChecksumState::Complete, false, self.world.now);
         if back == BackwardOutcome::Translated {
             check(packet);
         }
@@ -157,7 +159,7 @@ fn ends(packet: &[u8]) -> (SocketAddr, SocketAddr) {
     (SocketAddr::new(headers.src, src), SocketAddr::new(headers.dst, dst))
 }
 
-fn with(algorithm: Algorithm) -> FrontendOptions {
+fn with(algorithm: BalancingAlgorithm) -> FrontendOptions {
     FrontendOptions { algorithm, ..FrontendOptions::default() }
 }
 
@@ -165,7 +167,7 @@ const TWO: [&str; 2] = ["10.42.2.5:8080", "10.42.2.6:8080"];
 
 #[test]
 fn connection_goes_to_a_backend_and_comes_back_from_the_virtual_address() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     let second = host.connect(1001);
     assert_ne!(first, second);
@@ -187,7 +189,7 @@ fn connection_goes_to_a_backend_and_comes_back_from_the_virtual_address() {
 
 #[test]
 fn flows_end_when_both_sides_are_done_and_their_port_can_be_used_again() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     host.answer(first, 1000, SYN | ACK);
     assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5001, 0)), ForwardOutcome::Translated);
@@ -211,7 +213,7 @@ fn flows_end_when_both_sides_are_done_and_their_port_can_be_used_again() {
 
 #[test]
 fn connection_lasts_as_long_without_a_packet_as_a_straight_one() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let backends = [1000, 1001].map(|port| {
         let backend = host.connect(port);
         host.answer(backend, port, SYN | ACK);
@@ -234,7 +236,7 @@ fn connection_lasts_as_long_without_a_packet_as_a_straight_one() {
 
 #[test]
 fn refused_connect_moves_to_another_backend_and_the_client_sees_nothing() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     let (back, _) = host.answer(first, 1000, RST | ACK);
     let BackwardOutcome::Retry(mut syn) = back else { panic!("{back:?}") };
@@ -253,7 +255,7 @@ fn refused_connect_moves_to_another_backend_and_the_client_sees_nothing() {
 
 #[test]
 fn refusal_of_every_backend_reaches_the_client() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     let BackwardOutcome::Retry(mut syn) = host.answer(first, 1000, RST | ACK).0 else { panic!("no other backend") };
     host.forward(&mut syn);
@@ -266,7 +268,7 @@ fn refusal_of_every_backend_reaches_the_client() {
 
 #[test]
 fn silent_backend_is_left_when_the_client_asks_again() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     // A copy at once is not a sign of silence.
     assert_eq!(host.connect(1000), first);
@@ -282,8 +284,12 @@ fn silent_backend_is_left_when_the_client_asks_again() {
 fn backend_that_fails_again_and_again_gets_no_flows_for_a_while_and_one_always_stays() {
     let three = ["10.42.2.5:8080", "10.42.2.6:8080", "10.42.2.7:8080"];
     let outlier = OutlierSettings { max_percent: 100, ..OutlierSettings::default() };
-    let options =
-        FrontendOptions { algorithm: Algorithm::RoundRobin, outlier, retries: 0, ..FrontendOptions::default() };
+    let options = FrontendOptions {
+        algorithm: BalancingAlgorithm::RoundRobin,
+        outlier,
+        retries: 0,
+        ..FrontendOptions::default()
+    };
     let mut host = Host::new(&three, &options);
     let refuse = |host: &mut Host, ports: std::ops::Range<u16>, bad: &dyn Fn(SocketAddr) -> bool| {
         ports
@@ -325,19 +331,19 @@ fn what_leads_nowhere_is_refused_with_its_reason() {
 
 #[test]
 fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let (first, second) = (host.connect(1000), host.connect(1001));
     host.answer(first, 1000, SYN | ACK);
     host.answer(second, 1001, SYN | ACK);
     let index = TWO.iter().position(|address| at(address) == first).expect("one of the two");
-    host.serve(&TWO, &with(Algorithm::RoundRobin), &[index], 2);
+    host.serve(&TWO, &with(BalancingAlgorithm::RoundRobin), &[index], 2);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
     assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
     assert!((2000..2020).all(|port| host.connect(port) == second));
     // Now it leaves for good.
     let rest = [TWO[1 - index]];
     assert_eq!(host.answer(first, 1000, ACK).0, BackwardOutcome::Translated);
-    host.serve(&rest, &with(Algorithm::RoundRobin), &[], 3);
+    host.serve(&rest, &with(BalancingAlgorithm::RoundRobin), &[], 3);
     assert_eq!(host.answer(first, 1000, ACK).0, BackwardOutcome::Dropped(DropReason::BackendGone));
     assert_eq!(host.answer(second, 1001, ACK).0, BackwardOutcome::Translated);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10);
@@ -348,12 +354,12 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
 
 #[test]
 fn datagrams_find_another_backend_at_once_and_fragments_stay_together() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let mut datagram = udp(CLIENT, 1000, VIP, 80, 100);
     assert_eq!(host.forward(&mut datagram), ForwardOutcome::Translated);
     let first = ends(&datagram).1;
     let rest: Vec<&str> = TWO.into_iter().filter(|address| at(address) != first).collect();
-    host.serve(&rest, &with(Algorithm::RoundRobin), &[], 2);
+    host.serve(&rest, &with(BalancingAlgorithm::RoundRobin), &[], 2);
     let mut datagram = udp(CLIENT, 1000, VIP, 80, 100);
     assert_eq!(host.forward(&mut datagram), ForwardOutcome::Translated);
     assert_eq!(ends(&datagram).1, at(rest[0]));
@@ -427,7 +433,7 @@ fn datagrams_leave_a_backend_that_says_that_nobody_takes_them() {
         let len = build_error(&datagram, &Headers::parse(&datagram).expect("a packet"), from, error, &mut bytes);
         let packet = &mut bytes[..len];
         assert_eq!(host.backward(packet), BackwardOutcome::Translated, "the client hears of it");
-        let quote = Quote::parse(packet, &Headers::parse(packet).expect("a packet")).expect("a quote");
+        let quote = QuotedPacket::parse(packet, &Headers::parse(packet).expect("a packet")).expect("a quote");
         assert_eq!((quote.src, quote.dst), (ip(CLIENT), ip(VIP)));
         send(host).0
     };
@@ -463,11 +469,11 @@ fn errors_about_the_backend_speak_of_the_virtual_address() {
     let mut error = host.world.reply.packet().to_vec();
     let headers = Headers::parse(&error).expect("a packet");
     let now = host.world.now;
-    let back = host.translator.backward(host.context(), &headers, &mut error, Sums::Complete, true, now);
+    let back = host.translator.backward(host.context(), &headers, &mut error, ChecksumState::Complete, true, now);
     assert_eq!(back, BackwardOutcome::Translated);
     let headers = Headers::parse(&error).expect("a packet");
     assert!(checksum::verify_transport(&error, &headers));
-    let quote = Quote::parse(&error, &headers).expect("a quote");
+    let quote = QuotedPacket::parse(&error, &headers).expect("a quote");
     assert_eq!((quote.src, quote.dst), (ip(CLIENT), ip(VIP)));
     assert_eq!(headers.src, ip("10.42.1.1"), "the host's own words stay the host's");
 }
@@ -558,7 +564,7 @@ fn port_that_is_shown_for_a_client_rests_as_long_as_there_are_others() {
 
 #[test]
 fn client_keeps_its_backend_while_it_is_remembered_and_usable() {
-    for algorithm in [Algorithm::RoundRobin, Algorithm::Random, Algorithm::Maglev] {
+    for algorithm in [BalancingAlgorithm::RoundRobin, BalancingAlgorithm::Random, BalancingAlgorithm::Maglev] {
         let affinity = Some(Duration::from_secs(60));
         let options = FrontendOptions { algorithm, affinity, ..FrontendOptions::default() };
         let mut host = Host::new(&TWO, &options);
@@ -611,7 +617,7 @@ fn connections_that_are_done_make_room_for_new_ones_of_a_busy_client() {
 
 #[test]
 fn connections_of_a_lost_backend_are_reset_at_both_ends() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     host.answer(first, 1000, SYN | ACK);
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 0));
@@ -623,7 +629,7 @@ fn connections_of_a_lost_backend_are_reset_at_both_ends() {
             .collect()
     };
     assert!(end_orphans(&host).is_empty());
-    host.serve(&rest, &with(Algorithm::RoundRobin), &[], 2);
+    host.serve(&rest, &with(BalancingAlgorithm::RoundRobin), &[], 2);
     let endings = end_orphans(&host);
     assert_eq!((endings.len(), host.translator.len()), (1, 0));
     let seq = |packet: &[u8]| Headers::parse(packet).unwrap().tcp().map(|tcp| (tcp.seq, tcp.flags.rst()));
@@ -641,7 +647,7 @@ fn connections_of_a_lost_backend_are_reset_at_both_ends() {
 
 #[test]
 fn drained_backend_keeps_its_connections_until_the_time_is_over() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     host.answer(first, 1000, SYN | ACK);
     let now = host.translator.now_ms(host.world.now);
@@ -659,7 +665,7 @@ fn drained_backend_keeps_its_connections_until_the_time_is_over() {
 /// A resolver behind a service: every query comes from another port and is over with its answer.
 #[test]
 fn many_short_questions_of_one_client_leave_room_for_the_next() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     for port in 1000..9000 {
         host.advance(Duration::from_millis(10));
         let mut query = udp(CLIENT, port, VIP, 80, 40);
@@ -673,7 +679,7 @@ fn many_short_questions_of_one_client_leave_room_for_the_next() {
 #[test]
 fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
     let limits = ServiceLimits { max_connections: 100, ..ServiceLimits::default() };
-    let mut host = Host::new(&TWO, &FrontendOptions { limits, ..with(Algorithm::RoundRobin) });
+    let mut host = Host::new(&TWO, &FrontendOptions { limits, ..with(BalancingAlgorithm::RoundRobin) });
     let active = |host: &Host| -> u32 { host.states.iter().map(|state| state.active.load(Ordering::Relaxed)).sum() };
     let mut last = None;
     // Eight a second.
@@ -697,13 +703,13 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
 
 #[test]
 fn flows_are_taken_up_by_a_later_run_before_others_are_heard() {
-    let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     let first = host.connect(1000);
     host.answer(first, 1000, SYN | ACK);
     host.connect(1001);
     let saved = host.translator.save(host.world.now);
     assert_eq!(saved.len(), 1, "only what was answered");
-    let mut later = Host::new(&TWO, &with(Algorithm::RoundRobin));
+    let mut later = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
     later.translator = NatTranslator::new(16_000, host.translator.seed(), later.world.now);
     assert_eq!(later.translator.restore(&saved, later.world.now), 1);
     later.services = ServiceTable::new(vec![prefix("10.96.0.0/16")], Vec::new(), Vec::new(), 1);
@@ -714,7 +720,7 @@ fn flows_are_taken_up_by_a_later_run_before_others_are_heard() {
     let mut new = segment(CLIENT, 1002, VIP, 80, SYN, 1000, 0, 0);
     assert_eq!(later.forward(&mut new), ForwardOutcome::Dropped(DropReason::NoService), "it may be there in a moment");
     // Once its service is heard of, it counts there as it did before.
-    later.serve(&TWO, &with(Algorithm::RoundRobin), &[], 2);
+    later.serve(&TWO, &with(BalancingAlgorithm::RoundRobin), &[], 2);
     assert_eq!(later.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10)), ForwardOutcome::Translated);
     let active: u32 = later.states.iter().map(|state| state.active.load(Ordering::Relaxed)).sum();
     assert_eq!(active, 1);
@@ -752,7 +758,8 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     // The same port to the instance itself: it sees another one, and the client does not.
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let outcome = host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
+    let outcome =
+        host.translator.direct(host.context(), &headers, &mut direct, ChecksumState::Complete, host.world.now);
     assert_eq!(outcome, ForwardOutcome::Translated);
     let (shown, to) = ends(&direct);
     assert!(shown.ip() == ip(CLIENT) && shown.port() != 1000 && to == backend, "{shown} {to}");
@@ -770,7 +777,8 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, RST | ACK, 1001, 5001, 0));
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let outcome = host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
+    let outcome =
+        host.translator.direct(host.context(), &headers, &mut direct, ChecksumState::Complete, host.world.now);
     assert_eq!(outcome, ForwardOutcome::Direct);
     let mut answer = segment("10.42.2.5", 8080, CLIENT, 1000, SYN | ACK, 9000, 7001, 0);
     assert_eq!(host.backward(&mut answer), BackwardOutcome::Direct);

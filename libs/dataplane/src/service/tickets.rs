@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use parking_lot::Mutex;
 
 /// The addresses that are tried for a ticket. The flows fill a small part of the range at most.
@@ -70,7 +70,7 @@ impl TicketTable {
     /// Finds or makes the ticket of a client and what it has called. `hash` is a keyed hash of the two.
     pub(super) fn issue(
         &self,
-        side: Side,
+        side: MeshSide,
         (client, called): (IpAddr, SocketAddr),
         hash: u64,
     ) -> Option<Arc<MeshTicket>> {
@@ -85,7 +85,7 @@ impl TicketTable {
         }
         let ticket = Arc::new(MeshTicket { address, client, called, admitted: Mutex::default() });
         known.insert(address, Arc::downgrade(&ticket));
-        self.has_servers.fetch_or(Side::of(address) == Some(Side::Server), Relaxed);
+        self.has_servers.fetch_or(MeshSide::of(address) == Some(MeshSide::Server), Relaxed);
         Some(ticket)
     }
 
@@ -101,17 +101,17 @@ impl TicketTable {
         if now_ms >= *due_ms {
             *due_ms = now_ms + SWEEP_MS;
             known.retain(|_, ticket| ticket.strong_count() > 0);
-            self.has_servers.store(known.keys().any(|it| Side::of(*it) == Some(Side::Server)), Relaxed);
+            self.has_servers.store(known.keys().any(|it| MeshSide::of(*it) == Some(MeshSide::Server)), Relaxed);
         }
     }
 }
 
 /// Whether [`TicketTable::issue`] may have chosen this address for a client, given the same hash.
 pub(super) fn may_stand_for(address: IpAddr, client: IpAddr, hash: u64) -> bool {
-    Side::of(address).is_some_and(|side| addresses(side, client, hash).any(|tried| tried == address))
+    MeshSide::of(address).is_some_and(|side| addresses(side, client, hash).any(|tried| tried == address))
 }
 
 /// The addresses that a ticket may get, in the order in which they are tried.
-fn addresses(side: Side, client: IpAddr, hash: u64) -> impl Iterator<Item = IpAddr> {
+fn addresses(side: MeshSide, client: IpAddr, hash: u64) -> impl Iterator<Item = IpAddr> {
     (0..PROBES).map(move |step| side.ticket(client, hash.wrapping_add(step)))
 }

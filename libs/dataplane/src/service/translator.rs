@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use overlay_wire::crc32c;
-use overlay_wire::icmp::{Quote, tcp_reset};
+use overlay_wire::icmp::{QuotedPacket, tcp_reset};
 use overlay_wire::mesh::is_ticket;
-use overlay_wire::packet::{Headers, Sctp, Transport, protocol};
-use overlay_wire::rewrite::{self, Ends, Sums};
-use overlay_wire::service::Over;
+use overlay_wire::packet::{Headers, SctpHeader, Transport, protocol};
+use overlay_wire::rewrite::{self, AddressRewrite, ChecksumState};
+use overlay_wire::service::OverLimitAction;
 use parking_lot::Mutex;
 
 use super::NatContext;
@@ -152,7 +152,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         if !context.services.is_virtual(headers.dst) {
@@ -172,7 +172,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         let (now_ms, now) = self.both(now);
@@ -208,7 +208,8 @@ impl NatTranslator {
             shard.find(&key, now_ms).is_some_and(|(_, flow)| !flow.is_detour() && flow.client == key.src)
         };
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
-            let quoted = Quote::parse(packet, headers).and_then(|quote| Some((quote.protocol, quoted_ends(&quote)?)));
+            let quoted =
+                QuotedPacket::parse(packet, headers).and_then(|quote| Some((quote.protocol, quoted_ends(&quote)?)));
             return quoted.is_some_and(|(protocol, (src, dst))| has_flow(NatKey { protocol, src: dst, dst: src }));
         }
         let Some((src_port, dst_port)) = headers.ports() else { return false };
@@ -226,7 +227,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         if self.flows.tickets.has_servers()
@@ -249,7 +250,7 @@ impl NatTranslator {
         key: &NatKey,
         packet: &[u8],
         now: FlowTime,
-    ) -> Result<Ends, ForwardOutcome> {
+    ) -> Result<AddressRewrite, ForwardOutcome> {
         let (is_first, now_ms) = (opens(headers), now.ms);
         let mut shard = self.flows.shard(key.src);
         if let Some((at, flow)) = shard.find(key, now_ms) {
@@ -336,7 +337,7 @@ impl NatTranslator {
         }
         let opened = opening::open(&self.flows, context, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
-            (DropReason::ServiceLimit, Over::Drop) => ForwardOutcome::Dropped(reason),
+            (DropReason::ServiceLimit, OverLimitAction::Drop) => ForwardOutcome::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
             (DropReason::NoBackend, _) if frontend.clients == FrontendClients::Outside => {
                 ForwardOutcome::Dropped(reason)
@@ -387,7 +388,7 @@ impl NatTranslator {
 
     /// Translates a client's ICMP error about a packet from a virtual address.
     fn forward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> ForwardOutcome {
-        let quote = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst);
+        let quote = QuotedPacket::parse(packet, headers).filter(|quote| quote.src == headers.dst);
         let found = quote.and_then(|quote| {
             let (src, dst) = quoted_ends(&quote)?;
             let key = NatKey { protocol: quote.protocol, src: dst, dst: src };
@@ -396,8 +397,8 @@ impl NatTranslator {
             Some((quote, flow.backend, flow.mask))
         });
         let Some((quote, backend, mask)) = found else { return ForwardOutcome::Dropped(DropReason::IcmpUnrelated) };
-        rewrite::quoted_ends(packet, headers, &quote, &Ends { src: Some(backend), dst: mask });
-        rewrite::ends(packet, headers, &Ends { src: mask, dst: Some(backend) }, Sums::Complete);
+        rewrite::quoted_ends(packet, headers, &quote, &AddressRewrite { src: Some(backend), dst: mask });
+        rewrite::ends(packet, headers, &AddressRewrite { src: mask, dst: Some(backend) }, ChecksumState::Complete);
         ForwardOutcome::Translated
     }
 
@@ -408,7 +409,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         is_answer: bool,
         now: Instant,
     ) -> BackwardOutcome {
@@ -460,7 +461,7 @@ impl NatTranslator {
         let Some(flow) = shard.at(at) else { return BackwardOutcome::Direct };
         let refused = flow.phase == NatPhase::Opening
             && (headers.tcp().is_some_and(|tcp| tcp.flags.rst())
-                || headers.sctp().is_some_and(|sctp| sctp.chunk == Sctp::ABORT));
+                || headers.sctp().is_some_and(|sctp| sctp.chunk == SctpHeader::ABORT));
         if refused && !is_answer {
             if let Some(syn) = opening::retry(&self.flows, shard, context, at, now) {
                 return BackwardOutcome::Retry(syn);
@@ -479,7 +480,7 @@ impl NatTranslator {
             self.note_recent(flow, now_ms);
         }
         flow.touch(now_ms);
-        let ends = Ends { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
+        let ends = AddressRewrite { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
         match self.change(headers, packet, &ends, sums, now_ms) {
             ForwardOutcome::Pending => BackwardOutcome::Pending,
@@ -498,7 +499,7 @@ impl NatTranslator {
         now: FlowTime,
     ) -> BackwardOutcome {
         let now_ms = now.ms;
-        let Some(quote) = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst) else {
+        let Some(quote) = QuotedPacket::parse(packet, headers).filter(|quote| quote.src == headers.dst) else {
             return BackwardOutcome::Direct;
         };
         let Some((src, dst)) = quoted_ends(&quote) else { return BackwardOutcome::Direct };
@@ -525,15 +526,22 @@ impl NatTranslator {
         } else {
             drop(shard);
         }
-        rewrite::quoted_ends(packet, headers, &quote, &Ends { src: client, dst: Some(vip) });
+        rewrite::quoted_ends(packet, headers, &quote, &AddressRewrite { src: client, dst: Some(vip) });
         // An error from a router on the path keeps the router's address.
         let from = (headers.src == dst.ip()).then_some(vip);
-        rewrite::ends(packet, headers, &Ends { src: from, dst: client }, Sums::Complete);
+        rewrite::ends(packet, headers, &AddressRewrite { src: from, dst: client }, ChecksumState::Complete);
         BackwardOutcome::Translated
     }
 
     /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
-    fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> ForwardOutcome {
+    fn change(
+        &self,
+        headers: &Headers,
+        packet: &mut [u8],
+        ends: &AddressRewrite,
+        sums: ChecksumState,
+        now_ms: u64,
+    ) -> ForwardOutcome {
         if headers.is_partial() {
             return self.change_first_fragment(headers, packet, ends, sums, now_ms);
         }
@@ -546,8 +554,8 @@ impl NatTranslator {
         &self,
         headers: &Headers,
         packet: &mut [u8],
-        ends: &Ends,
-        sums: Sums,
+        ends: &AddressRewrite,
+        sums: ChecksumState,
         now_ms: u64,
     ) -> ForwardOutcome {
         let mut fragmented = self.fragmented.lock();
@@ -578,7 +586,7 @@ impl NatTranslator {
 
     fn later_fragment(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> bool {
         let ends = self.fragmented.lock().ends_of(headers, now_ms);
-        ends.is_some_and(|ends| rewrite::ends(packet, headers, &ends, Sums::Complete))
+        ends.is_some_and(|ends| rewrite::ends(packet, headers, &ends, ChecksumState::Complete))
     }
 }
 
@@ -591,7 +599,7 @@ fn opens(headers: &Headers) -> bool {
     }
 }
 
-fn quoted_ends(quote: &Quote) -> Option<(SocketAddr, SocketAddr)> {
+fn quoted_ends(quote: &QuotedPacket) -> Option<(SocketAddr, SocketAddr)> {
     let (src_port, dst_port) = quote.ports()?;
     Some((SocketAddr::new(quote.src, src_port), SocketAddr::new(quote.dst, dst_port)))
 }
@@ -618,8 +626,8 @@ fn is_its_own(headers: &Headers, flow: &NatFlow, services: &ServiceTable) -> boo
     !is_prohibited && (headers.src == flow.backend.ip() || host() == Some(headers.src))
 }
 
-fn forward_ends(flow: &NatFlow) -> Ends {
-    Ends { src: flow.mask, dst: Some(flow.backend) }
+fn forward_ends(flow: &NatFlow) -> AddressRewrite {
+    AddressRewrite { src: flow.mask, dst: Some(flow.backend) }
 }
 
 /// The same as [`has_valid_backend`], without a lookup while the services have not changed.

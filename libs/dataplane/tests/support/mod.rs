@@ -12,8 +12,8 @@ use overlay_dataplane::{
 };
 use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables, Ports,
-    Requirement, RuleAction, Tier, Workload,
+    KubernetesPolicy, LabelOperator, LabelRequirement, LabelSelector, NamespaceSelector, Pod, PodSet, PolicyPeer,
+    PolicyPorts, PolicyProtocol, PolicyRule, PolicyTables, PolicyTier, RuleAction, Workload,
 };
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;
@@ -87,20 +87,20 @@ impl Node {
     /// its own. Only the last lets it connect to the pod `10.42.2.5`, at port 80.
     pub fn with_policies(count: u16) -> Self {
         let app = |name: String| {
-            let demand = Requirement { key: "app".to_owned(), operator: Operator::In, values: [name].into() };
-            PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector(vec![demand]) }
+            let demand = LabelRequirement { key: "app".to_owned(), operator: LabelOperator::In, values: [name].into() };
+            PodSet { namespaces: NamespaceSelector::Named("shop".to_owned()), pods: LabelSelector(vec![demand]) }
         };
         let policy = |n: u16| {
             let port = if n == count { 80 } else { 80 + n };
             let rule = PolicyRule {
                 name: String::new(),
                 action: RuleAction::Accept,
-                parties: vec![Party::Pods(app(format!("app{n}")))],
-                ports: vec![Ports::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }],
+                parties: vec![PolicyPeer::Pods(app(format!("app{n}")))],
+                ports: vec![PolicyPorts::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }],
             };
             let subject = app("app0".to_owned());
-            let policy = Policy {
-                tier: Tier::Namespace,
+            let policy = KubernetesPolicy {
+                tier: PolicyTier::Namespace,
                 subject,
                 egress: Some(vec![rule]),
                 ingress: None,

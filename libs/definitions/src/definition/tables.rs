@@ -9,8 +9,8 @@ use overlay_control::api::{DeviceDefinition, NetworkDefinition};
 use overlay_routes::site::{ALL_HOSTS, KeyTable};
 use overlay_routes::values::{ValidationError, read};
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Egress, Exit, MAX_RANGES, Public, TrafficPolicy};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EgressDefinition, EgressSpec, MAX_RANGES, PublicAddresses, TrafficPolicy};
 use overlay_wire::gossip::NetworkMode;
 use overlay_wire::policy::is_name;
 use overlay_wire::service::{self, MAX_PORTS, ServicePort, SpecError};
@@ -70,17 +70,17 @@ struct DeviceToml {
 
 impl Definition {
     /// Reads and checks the table of any definition but the policy.
-    pub(crate) fn from_table(key: &Key, table: Value) -> Result<Self, ValidationError> {
+    pub(crate) fn from_table(key: &DefinitionId, table: Value) -> Result<Self, ValidationError> {
         let Value::Object(table) = table else { return Err(ValidationError::new("", "this must be a table")) };
         let definition = match key.kind {
-            Kind::HOST => Self::Host(read_with_lists(table, &["subnets"])?),
-            Kind::NETWORK => Self::Network(read_network(table)?),
-            Kind::SERVICE => Self::Service(read_service(table)?),
-            Kind::PUBLIC_ADDRESS => Self::PublicAddress(read_public(table)?),
-            Kind::EGRESS => Self::Egress(read_egress(table)?),
-            Kind::GRANT => grant_name(table.into()).map(|_| Self::Grant)?,
-            Kind::DEVICE => Self::Device(read_device(table)?),
-            Kind::SERVICE_RULES => refuse_service_definition(&table).map(|()| Self::ServiceRules(table))?,
+            DefinitionKind::HOST => Self::Host(read_with_lists(table, &["subnets"])?),
+            DefinitionKind::NETWORK => Self::Network(read_network(table)?),
+            DefinitionKind::SERVICE => Self::Service(read_service(table)?),
+            DefinitionKind::PUBLIC_ADDRESS => Self::PublicAddress(read_public(table)?),
+            DefinitionKind::EGRESS => Self::Egress(read_egress(table)?),
+            DefinitionKind::GRANT => grant_name(table.into()).map(|_| Self::Grant)?,
+            DefinitionKind::DEVICE => Self::Device(read_device(table)?),
+            DefinitionKind::SERVICE_RULES => refuse_service_definition(&table).map(|()| Self::ServiceRules(table))?,
             kind => Self::with_keys(kind, table)?,
         };
 
@@ -89,16 +89,16 @@ impl Definition {
     }
 
     /// Returns its table.
-    pub(crate) fn to_table(&self, key: &Key) -> KeyTable {
+    pub(crate) fn to_table(&self, key: &DefinitionId) -> KeyTable {
         match self.clone() {
             Self::Policy(rules) => KeyTable::from_iter([(POLICY_RULES.to_owned(), rules.into())]),
             Self::Host(host) => without_defaults(&host),
             Self::Network(network) => without_defaults(&network),
             Self::Service(service) => service_table(&service),
-            Self::PublicAddress(Public { addresses, hosts, traffic }) => {
+            Self::PublicAddress(PublicAddresses { addresses, hosts, traffic }) => {
                 without_defaults(&PublicToml { address: addresses, hosts, traffic })
             }
-            Self::Egress(Egress { labels, exit: Exit { addresses, gateways, to, except } }) => {
+            Self::Egress(EgressDefinition { labels, exit: EgressSpec { addresses, gateways, to, except } }) => {
                 without_defaults(&EgressToml { labels, address: addresses, via: gateways, to, except })
             }
             Self::Grant => {
@@ -123,7 +123,7 @@ impl Definition {
 }
 
 /// Checks a definition that is not of sites or the mesh, and names a fault by the key of its table.
-pub(super) fn check(key: &Key, definition: &Definition) -> Result<(), ValidationError> {
+pub(super) fn check(key: &DefinitionId, definition: &Definition) -> Result<(), ValidationError> {
     let checked = match definition {
         Definition::Host(host) => return check_host(host),
         Definition::Service(service) => service.check(),
@@ -135,10 +135,10 @@ pub(super) fn check(key: &Key, definition: &Definition) -> Result<(), Validation
 }
 
 /// Returns the file's key for the field that a [`SpecError`] names.
-pub(crate) fn key_of_field(kind: Kind, field: &str) -> &str {
+pub(crate) fn key_of_field(kind: DefinitionKind, field: &str) -> &str {
     match (kind, field) {
         (_, "definition") => "",
-        (Kind::EGRESS, "gateways" | "hosts") => "via",
+        (DefinitionKind::EGRESS, "gateways" | "hosts") => "via",
         _ => field,
     }
 }
@@ -155,8 +155,8 @@ pub(crate) fn grant_name(table: Value) -> Result<String, ValidationError> {
 }
 
 /// Returns the prefix and the member in a grant's key.
-pub(super) fn split_grant(key: &Key) -> Option<(Prefix, &str)> {
-    let (prefix, member) = key.name.split_once(GRANTED_TO).filter(|_| key.kind == Kind::GRANT)?;
+pub(super) fn split_grant(key: &DefinitionId) -> Option<(Prefix, &str)> {
+    let (prefix, member) = key.name.split_once(GRANTED_TO).filter(|_| key.kind == DefinitionKind::GRANT)?;
     Some((prefix.parse().ok()?, member))
 }
 
@@ -187,7 +187,7 @@ pub(super) fn read_network(table: KeyTable) -> Result<NetworkDefinition, Validat
     Ok(NetworkDefinition { mode, internal, pool })
 }
 
-fn read_service(mut table: KeyTable) -> Result<service::Definition, ValidationError> {
+fn read_service(mut table: KeyTable) -> Result<service::ServiceDefinition, ValidationError> {
     complete_lists(&mut table, &["ports", "vip"]);
     if let Some(Value::Array(ports)) = table.get_mut("ports") {
         // A port takes far more memory as a table, so this cannot wait for the check.
@@ -224,7 +224,7 @@ fn expand_port(port: &mut Value) -> Result<(), SpecError> {
     Ok(())
 }
 
-fn service_table(definition: &service::Definition) -> KeyTable {
+fn service_table(definition: &service::ServiceDefinition) -> KeyTable {
     let mut table = without_defaults(definition);
     if let Some(ports) = table.get_mut("ports") {
         *ports = definition.ports.iter().map(port_value).collect();
@@ -250,21 +250,21 @@ fn refuse_service_definition(rules: &KeyTable) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn read_public(mut table: KeyTable) -> Result<Public, ValidationError> {
+fn read_public(mut table: KeyTable) -> Result<PublicAddresses, ValidationError> {
     if table.get("hosts").is_some_and(|hosts| hosts == ALL_HOSTS) {
         table.remove("hosts");
     }
 
     let PublicToml { address, hosts, traffic } = read_with_lists(table, &["address", "hosts"])?;
-    Ok(Public { addresses: address, hosts, traffic })
+    Ok(PublicAddresses { addresses: address, hosts, traffic })
 }
 
-fn read_egress(table: KeyTable) -> Result<Egress, ValidationError> {
+fn read_egress(table: KeyTable) -> Result<EgressDefinition, ValidationError> {
     let EgressToml { labels, address, via, to, except } = read_with_lists(table, &["address", "via", "to", "except"])?;
     if except.len() > MAX_RANGES {
         return Err(ValidationError::new("except", format!("a list has at most {MAX_RANGES} ranges")));
     }
-    Ok(Egress { labels, exit: Exit { addresses: address, gateways: via, to, except } })
+    Ok(EgressDefinition { labels, exit: EgressSpec { addresses: address, gateways: via, to, except } })
 }
 
 pub(super) fn read_device(table: KeyTable) -> Result<DeviceDefinition, ValidationError> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
 use super::secrets;
@@ -20,12 +20,12 @@ pub struct ExportedFile {
     /// The file.
     pub text: String,
     /// The variables that stand for secrets, for each definition that has any.
-    pub secrets: Vec<(Key, Vec<String>)>,
+    pub secrets: Vec<(DefinitionId, Vec<String>)>,
 }
 
 /// Writes a cluster file. Its comments name the definitions that are `on_trial`, since they may be gone before the file is used.
 #[must_use]
-pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> ExportedFile {
+pub fn export(definitions: &DefinitionSet, on_trial: &[DefinitionId]) -> ExportedFile {
     export_with_rights(definitions, on_trial, &BTreeMap::new())
 }
 
@@ -33,7 +33,7 @@ pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> ExportedFile {
 #[must_use]
 pub fn export_with_rights(
     definitions: &DefinitionSet,
-    on_trial: &[Key],
+    on_trial: &[DefinitionId],
     rights: &BTreeMap<String, Vec<String>>,
 ) -> ExportedFile {
     let mut export = ExportedFile::default();
@@ -45,7 +45,7 @@ pub fn export_with_rights(
         paragraphs.push(lines.collect());
     }
 
-    let (hosts, others): (Vec<_>, Vec<_>) = definitions.iter().partition(|(key, _)| key.kind == Kind::HOST);
+    let (hosts, others): (Vec<_>, Vec<_>) = definitions.iter().partition(|(key, _)| key.kind == DefinitionKind::HOST);
     for (key, written) in hosts.into_iter().chain(others) {
         let mut table = written.to_table(key);
         let variables = secrets::hide(key, &mut table);
@@ -53,7 +53,7 @@ pub fn export_with_rights(
             export.secrets.push((key.clone(), variables));
         }
 
-        let rights = rights.get(&key.name).filter(|_| key.kind == Kind::HOST);
+        let rights = rights.get(&key.name).filter(|_| key.kind == DefinitionKind::HOST);
         let comment =
             rights.map(|it| format!("# Permissions, which this file does not grant: {}\n", escaped(&it.join(", "))));
         paragraphs.push(definition(key, table) + &comment.unwrap_or_default());
@@ -66,7 +66,7 @@ pub fn export_with_rights(
 
 /// Writes one definition as [`export`] does.
 #[must_use]
-pub fn show(key: &Key, written: &Definition) -> String {
+pub fn show(key: &DefinitionId, written: &Definition) -> String {
     let mut table = written.to_table(key);
     secrets::hide(key, &mut table);
     definition(key, table)
@@ -80,7 +80,7 @@ pub fn emit(definitions: &DefinitionSet) -> String {
 }
 
 /// Writes a definition's table, followed by those of its rules.
-fn definition(key: &Key, mut table: KeyTable) -> String {
+fn definition(key: &DefinitionId, mut table: KeyTable) -> String {
     let section = FileSection::of(key.kind).expect("only known kinds have tables");
     // Site files quote all names.
     let name = if key.kind.is_http() { one_line_string(&key.name) } else { key_text(&key.name) };

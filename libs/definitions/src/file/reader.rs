@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::definition::{Key, Kind, MAX_KEY_BYTES};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, MAX_KEY_BYTES};
 use overlay_wire::service;
 
 use super::document::{self, ClusterFileError, TomlNode, TomlValue};
@@ -27,7 +27,7 @@ pub struct ClusterFile {
     /// Its errors, by line. A file that has any must not be applied.
     pub mistakes: Vec<ClusterFileError>,
     /// The tables of all definitions with a valid name.
-    entries: BTreeMap<Key, RawDefinition>,
+    entries: BTreeMap<DefinitionId, RawDefinition>,
 }
 
 /// A definition as it is written.
@@ -53,13 +53,13 @@ impl ClusterFile {
 
     /// Whether it has a table for a definition, valid or not.
     #[must_use]
-    pub fn has(&self, key: &Key) -> bool {
+    pub fn has(&self, key: &DefinitionId) -> bool {
         self.entries.contains_key(key)
     }
 
     /// Finds the line for a fault in a plain text. `field` is the path of a key.
     #[must_use]
-    pub fn locate(&self, key: &Key, field: Option<&str>, why: String) -> ClusterFileError {
+    pub fn locate(&self, key: &DefinitionId, field: Option<&str>, why: String) -> ClusterFileError {
         let Some(entry) = self.entries.get(key) else {
             return ClusterFileError::of_file(format!("{key}, which is not in the file: {why}"));
         };
@@ -69,9 +69,10 @@ impl ClusterFile {
 
     /// Returns a warning if a definition's table puts a service into the mesh, and looks as if it were meant to define it.
     #[must_use]
-    pub fn doubt(&self, key: &Key) -> Option<String> {
+    pub fn doubt(&self, key: &DefinitionId) -> Option<String> {
         let entry = self.entries.get(key).filter(|entry| entry.section.name == AMBIGUOUS)?;
-        let has_no_rule = entry.table.as_table()?.keys().all(|name| service::Definition::KEYS.contains(&name.as_str()));
+        let has_no_rule =
+            entry.table.as_table()?.keys().all(|name| service::ServiceDefinition::KEYS.contains(&name.as_str()));
 
         let name = &key.name;
         has_no_rule.then(|| {
@@ -190,9 +191,9 @@ impl RawDefinition {
         self.section.path(&format!("\"{name}\""))
     }
 
-    fn key(&self) -> Result<Key, ValidationError> {
+    fn key(&self) -> Result<DefinitionId, ValidationError> {
         match self.section.kind {
-            Kind::GRANT => Ok(Key::new(Kind::GRANT, grant_name(self.table.to_json())?)),
+            DefinitionKind::GRANT => Ok(DefinitionId::new(DefinitionKind::GRANT, grant_name(self.table.to_json())?)),
             kind => key_named(kind, &self.name),
         }
     }
@@ -201,14 +202,14 @@ impl RawDefinition {
     fn has_split_name(&self) -> bool {
         let Some(table) = self.table.as_table() else { return false };
 
-        matches!(self.section.kind, Kind::SITE | Kind::DELEGATION)
+        matches!(self.section.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION)
             && !self.name.contains('.')
             && !table.is_empty()
             && table.iter().all(|(key, value)| value.as_table().is_some() && !site::is_key(key))
     }
 
-    fn definition(&self, key: &Key) -> Result<Definition, Vec<ClusterFileError>> {
-        if key.kind == Kind::POLICY {
+    fn definition(&self, key: &DefinitionId) -> Result<Definition, Vec<ClusterFileError>> {
+        if key.kind == DefinitionKind::POLICY {
             return policy::read(&self.table).map(Definition::Policy);
         }
 
@@ -221,7 +222,7 @@ impl RawDefinition {
 
     /// Returns the fault of its name, and the errors that it would have under a valid one.
     fn errors_beside(&self, in_name: ValidationError) -> Vec<ClusterFileError> {
-        let mut errors = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
+        let mut errors = self.definition(&DefinitionId::new(self.section.kind, "any")).err().unwrap_or_default();
         // The name of a grant is made of its keys, whose errors are listed already.
         if self.section.layout == SectionLayout::Named {
             errors.push(ClusterFileError { line: Some(self.table.line), fault: in_name });

@@ -3,7 +3,7 @@
 //! The search removes the faulty value, or supplies the missing one, and checks again. It does not report faults that these
 //! repairs cause. Rules are checked one at a time, so that the work grows in step with their number.
 
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::{Value, json};
 
 use super::document::{ClusterFileError, FaultLocation, PathSegment, TomlNode, TomlValue};
@@ -16,11 +16,14 @@ const RULE: &str = "rule";
 const ONLY_RULE: &str = "rule 1";
 
 /// Returns the errors of a table whose check has failed with `first`.
-pub(super) fn all_errors(key: &Key, table: &TomlNode, first: ValidationError) -> Vec<ClusterFileError> {
+pub(super) fn all_errors(key: &DefinitionId, table: &TomlNode, first: ValidationError) -> Vec<ClusterFileError> {
     let budget_bytes = EFFORT * table.json_bytes();
     let mut search = ErrorSearch { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
 
-    let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES | Kind::SETTINGS);
+    let has_rules = matches!(
+        key.kind,
+        DefinitionKind::SITE | DefinitionKind::DELEGATION | DefinitionKind::SERVICE_RULES | DefinitionKind::SETTINGS
+    );
     match table.get(RULE).and_then(TomlNode::as_list) {
         // A fault of the list itself, such as its length, would be lost among the single rules.
         Some(rules) if has_rules && first.key != RULE && !first.key.is_empty() => search.check_rules(rules),
@@ -38,7 +41,7 @@ pub(super) fn all_errors(key: &Key, table: &TomlNode, first: ValidationError) ->
 }
 
 struct ErrorSearch<'a> {
-    key: &'a Key,
+    key: &'a DefinitionId,
     table: TomlNode,
     /// The paths of the values that were taken out.
     removed: Vec<Vec<PathSegment>>,

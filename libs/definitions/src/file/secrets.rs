@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 use serde_json::{Value, json};
 
 use super::document::{ClusterFileError, PathSegment, TomlNode};
@@ -70,7 +70,7 @@ pub struct SecretSources<'a> {
 
 impl SecretSources<'_> {
     /// Replaces the placeholders in a table. One without a value gets a dummy value, so that the other checks can run.
-    pub(super) fn fill(&self, key: &Key, table: &mut TomlNode) -> Vec<ClusterFileError> {
+    pub(super) fn fill(&self, key: &DefinitionId, table: &mut TomlNode) -> Vec<ClusterFileError> {
         let slots = secret_slots(key, table);
         if slots.is_empty() {
             return Vec::new();
@@ -112,7 +112,7 @@ impl SecretSources<'_> {
 
 /// Returns the variables of the secrets that two definitions both have, but with different values.
 #[must_use]
-pub fn changed_secrets(key: &Key, old: &Definition, new: &Definition) -> Vec<String> {
+pub fn changed_secrets(key: &DefinitionId, old: &Definition, new: &Definition) -> Vec<String> {
     let old = values(key, old);
     let mut new = values(key, new);
     new.retain(|variable, value| old.get(variable).is_some_and(|before| before != value));
@@ -120,7 +120,7 @@ pub fn changed_secrets(key: &Key, old: &Definition, new: &Definition) -> Vec<Str
 }
 
 /// Replaces the secrets in a table by placeholders, and returns the names of their variables.
-pub(super) fn hide(key: &Key, table: &mut KeyTable) -> Vec<String> {
+pub(super) fn hide(key: &DefinitionId, table: &mut KeyTable) -> Vec<String> {
     let mut tree = TomlNode::new(0, table.clone().into());
     let mut variables = Vec::new();
 
@@ -143,7 +143,7 @@ pub(super) fn least_bytes(table: &TomlNode) -> usize {
 }
 
 /// Takes a table's secrets out of the messages that quote them.
-pub(super) fn redact(key: &Key, table: &TomlNode, errors: &mut [ClusterFileError]) {
+pub(super) fn redact(key: &DefinitionId, table: &TomlNode, errors: &mut [ClusterFileError]) {
     let mut by_line: BTreeMap<Option<usize>, Vec<String>> = BTreeMap::new();
     for (_, slot) in secret_slots(key, table) {
         by_line.entry(Some(slot.value.line)).or_default().extend(slot.value.as_str().map(quoted));
@@ -195,14 +195,14 @@ impl SecretSlot {
 }
 
 /// Returns the secrets of a definition by their variables.
-fn values(key: &Key, definition: &Definition) -> BTreeMap<String, String> {
+fn values(key: &DefinitionId, definition: &Definition) -> BTreeMap<String, String> {
     let table = TomlNode::new(0, definition.keys().cloned().unwrap_or_default().into());
     let slots = secret_slots(key, &table).into_iter();
     slots.filter_map(|(variable, slot)| Some((variable, slot.value.as_str()?.to_owned()))).collect()
 }
 
 /// Returns the slots that hold a secret or a placeholder, each after the variable that an export names for it.
-fn secret_slots(key: &Key, table: &TomlNode) -> Vec<(String, SecretSlot)> {
+fn secret_slots(key: &DefinitionId, table: &TomlNode) -> Vec<(String, SecretSlot)> {
     let mut parts = vec![(Vec::new(), table)];
     for (index, rule) in table.get("rule").and_then(TomlNode::as_list).into_iter().flatten().enumerate() {
         parts.push((vec![PathSegment::Key("rule".to_owned()), PathSegment::Index(index)], rule));

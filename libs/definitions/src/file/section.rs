@@ -1,6 +1,6 @@
 //! The top level of a file: the table of each kind, and the lines that frame an export.
 
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 /// The key that gives the version of the format. It also tells the file of an empty cluster from a failed export.
 pub(super) const FORMAT_KEY: &str = "format";
@@ -14,7 +14,7 @@ pub(super) const LAST_LINE: &str = "# End of the export.";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FileSection {
     pub(super) name: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: DefinitionKind,
     pub(super) layout: SectionLayout,
 }
 
@@ -33,21 +33,21 @@ pub(super) const AMBIGUOUS: &str = "service";
 
 /// The sections. Of two for one kind, an export writes the first.
 pub(super) const SECTIONS: [FileSection; 15] = [
-    FileSection { name: "host", kind: Kind::HOST, layout: SectionLayout::Named },
-    FileSection { name: "policy", kind: Kind::POLICY, layout: SectionLayout::Single },
-    FileSection { name: "network", kind: Kind::NETWORK, layout: SectionLayout::Named },
-    FileSection { name: "service_definition", kind: Kind::SERVICE, layout: SectionLayout::Named },
-    FileSection { name: "public", kind: Kind::PUBLIC_ADDRESS, layout: SectionLayout::Named },
-    FileSection { name: "egress", kind: Kind::EGRESS, layout: SectionLayout::Named },
-    FileSection { name: "grant", kind: Kind::GRANT, layout: SectionLayout::List },
-    FileSection { name: "device", kind: Kind::DEVICE, layout: SectionLayout::Named },
-    FileSection { name: "proxy", kind: Kind::PROXY, layout: SectionLayout::Named },
-    FileSection { name: "settings", kind: Kind::SETTINGS, layout: SectionLayout::Named },
-    FileSection { name: "site", kind: Kind::SITE, layout: SectionLayout::Named },
-    FileSection { name: "allow", kind: Kind::DELEGATION, layout: SectionLayout::Named },
-    FileSection { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, layout: SectionLayout::Named },
-    FileSection { name: "mesh_service", kind: Kind::SERVICE_RULES, layout: SectionLayout::Named },
-    FileSection { name: "mesh", kind: Kind::MESH, layout: SectionLayout::Single },
+    FileSection { name: "host", kind: DefinitionKind::HOST, layout: SectionLayout::Named },
+    FileSection { name: "policy", kind: DefinitionKind::POLICY, layout: SectionLayout::Single },
+    FileSection { name: "network", kind: DefinitionKind::NETWORK, layout: SectionLayout::Named },
+    FileSection { name: "service_definition", kind: DefinitionKind::SERVICE, layout: SectionLayout::Named },
+    FileSection { name: "public", kind: DefinitionKind::PUBLIC_ADDRESS, layout: SectionLayout::Named },
+    FileSection { name: "egress", kind: DefinitionKind::EGRESS, layout: SectionLayout::Named },
+    FileSection { name: "grant", kind: DefinitionKind::GRANT, layout: SectionLayout::List },
+    FileSection { name: "device", kind: DefinitionKind::DEVICE, layout: SectionLayout::Named },
+    FileSection { name: "proxy", kind: DefinitionKind::PROXY, layout: SectionLayout::Named },
+    FileSection { name: "settings", kind: DefinitionKind::SETTINGS, layout: SectionLayout::Named },
+    FileSection { name: "site", kind: DefinitionKind::SITE, layout: SectionLayout::Named },
+    FileSection { name: "allow", kind: DefinitionKind::DELEGATION, layout: SectionLayout::Named },
+    FileSection { name: AMBIGUOUS, kind: DefinitionKind::SERVICE_RULES, layout: SectionLayout::Named },
+    FileSection { name: "mesh_service", kind: DefinitionKind::SERVICE_RULES, layout: SectionLayout::Named },
+    FileSection { name: "mesh", kind: DefinitionKind::MESH, layout: SectionLayout::Single },
 ];
 
 impl FileSection {
@@ -55,7 +55,7 @@ impl FileSection {
         SECTIONS.into_iter().find(|section| section.name == name)
     }
 
-    pub(super) fn of(kind: Kind) -> Option<Self> {
+    pub(super) fn of(kind: DefinitionKind) -> Option<Self> {
         SECTIONS.into_iter().find(|section| section.kind == kind)
     }
 
@@ -77,6 +77,10 @@ impl FileSection {
 
     /// Returns its header as messages show it.
     pub(super) fn pattern(self) -> String {
-        self.header(if matches!(self.kind, Kind::SITE | Kind::DELEGATION) { "\"NAME\"" } else { "NAME" })
+        self.header(if matches!(self.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION) {
+            "\"NAME\""
+        } else {
+            "NAME"
+        })
     }
 }

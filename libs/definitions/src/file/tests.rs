@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::{Definition, DefinitionSet, Key, Kind};
+use crate::{Definition, DefinitionId, DefinitionKind, DefinitionSet};
 use overlay_routes::ValidationError;
 use overlay_routes::printable::steers_terminal;
 
@@ -28,7 +28,7 @@ fn export(definitions: &DefinitionSet) -> ExportedFile {
     super::export(definitions, &[])
 }
 
-fn typed<const N: usize>(texts: [(Key, String); N]) -> DefinitionSet {
+fn typed<const N: usize>(texts: [(DefinitionId, String); N]) -> DefinitionSet {
     texts.into_iter().map(|(key, text)| (key.clone(), Definition::parse(&key, &text).unwrap())).collect()
 }
 
@@ -88,7 +88,7 @@ fn every_faulty_definition_is_named() {
 #[test]
 fn cluster_example_has_every_kind_and_survives_an_export() {
     let definitions = valid(read(EXAMPLE));
-    for kind in Kind::ALL.into_iter().chain([Kind::HOST]) {
+    for kind in DefinitionKind::ALL.into_iter().chain([DefinitionKind::HOST]) {
         assert!(definitions.keys().any(|key| key.kind == kind), "{kind:?}");
     }
 
@@ -102,7 +102,7 @@ fn cluster_example_has_every_kind_and_survives_an_export() {
 
 #[test]
 fn table_that_only_seems_to_define_a_service_gets_a_warning() {
-    let key = Key::new(Kind::SERVICE_RULES, "cache");
+    let key = DefinitionId::new(DefinitionKind::SERVICE_RULES, "cache");
     for (text, is_doubtful) in [
         ("[service.cache]\nports = [6379]", true),
         ("[service.cache]", true),
@@ -119,7 +119,7 @@ fn table_that_only_seems_to_define_a_service_gets_a_warning() {
 #[test]
 fn export_names_what_is_on_trial_and_means_the_same() {
     let definitions = valid(read(EXAMPLE));
-    let text = super::export(&definitions, &[Key::new(Kind::NETWORK, "front")]).text;
+    let text = super::export(&definitions, &[DefinitionId::new(DefinitionKind::NETWORK, "front")]).text;
 
     assert!(text.contains("# On trial, and not confirmed: the network front\n"), "{text}");
     assert_eq!(valid(read(&text)), definitions);
@@ -275,7 +275,7 @@ fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
 fn long_name_with_many_rules_makes_no_huge_file() {
     let name = vec!["a".repeat(60); 4].join(".");
     let text = json!({ "to": "a", "rule": vec![json!({}); 1000] }).to_string();
-    let definitions = typed([(Key::new(Kind::SITE, name), text)]);
+    let definitions = typed([(DefinitionId::new(DefinitionKind::SITE, name), text)]);
 
     let text = export(&definitions).text;
     assert!(text.len() < 5000);
@@ -363,16 +363,16 @@ proptest! {
         let port = json!({ "name": "", "port": port, "target": target, "proto": "udp" });
         let service = json!({ "limits": { "bytes_per_sec": bytes_per_sec }, "ports": [port] }).to_string();
         let definitions = typed([
-            (Key::new(Kind::POLICY, ""), format!("default deny\n# {comment}")),
-            (Key::new(Kind::SERVICE, "web"), service),
-            (Key::new(Kind::SITE, "*.test"), site.clone()),
+            (DefinitionId::new(DefinitionKind::POLICY, ""), format!("default deny\n# {comment}")),
+            (DefinitionId::new(DefinitionKind::SERVICE, "web"), service),
+            (DefinitionId::new(DefinitionKind::SITE, "*.test"), site.clone()),
         ]);
 
         let text = export(&definitions).text;
         prop_assert!(!text.replace('\n', "").contains(steers_terminal));
         prop_assert_eq!(valid(read_with(&text, &definitions, &[])), definitions);
 
-        let sites = typed([(Key::new(Kind::SITE, "a"), site)]);
+        let sites = typed([(DefinitionId::new(DefinitionKind::SITE, "a"), site)]);
         prop_assert_eq!(parse(&emit(&sites)), Ok(sites));
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use overlay_routing::definitions::ImportedVersion;
 use overlay_routing::gossip::{MemberView, MirrorScope};
 use overlay_services::edge::{DefinitionKey, LegacyEdgeStore};
-use overlay_wire::definition::{Author, Kind};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
+use overlay_wire::definition::{DefinitionKind, VersionAuthor};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
 
 use super::ExchangeContext;
@@ -15,7 +15,7 @@ use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
 #[must_use]
-pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &Author) -> Vec<ImportedVersion> {
+pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &VersionAuthor) -> Vec<ImportedVersion> {
     let versions = legacy.all().into_iter();
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
@@ -36,7 +36,7 @@ pub fn import(
     for ((purpose, name), version) in versions {
         let key = edge_key(*purpose, name);
         if is_update(known, &key, version) {
-            imports.push(import_of(key, version, Author { host: member.host, name: member.name.clone() }));
+            imports.push(import_of(key, version, VersionAuthor { host: member.host, name: member.name.clone() }));
         }
     }
 
@@ -52,7 +52,7 @@ pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefi
     let mut versions = BTreeMap::new();
     for version in plain_versions(known, here.unix_ms) {
         let key = version.entry.key();
-        let purpose = if key.kind == Kind::EGRESS { Purpose::Egress } else { Purpose::Public };
+        let purpose = if key.kind == DefinitionKind::EGRESS { EdgePurpose::Egress } else { EdgePurpose::Public };
         versions.insert((purpose, key.name.clone()), version.timed.clone());
     }
     let legacy = LegacyEdgeStore::from_versions(versions, |(purpose, name)| {

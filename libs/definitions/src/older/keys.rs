@@ -2,7 +2,7 @@
 
 use overlay_routes::names::is_host_name;
 use overlay_routes::site::{self, KeyTable};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use serde_json::Value;
 
 pub(super) const NORMALISE_PATHS: &str = "normalise_paths";
@@ -30,9 +30,9 @@ pub(crate) fn without_keys_of_0_5(text: &str) -> Option<String> {
 }
 
 /// Returns the first key that releases before 0.5.0 refuse, and that cannot be left out for them.
-pub(crate) fn needed_key_of_0_5(kind: Kind, text: &str) -> Option<&'static str> {
+pub(crate) fn needed_key_of_0_5(kind: DefinitionKind, text: &str) -> Option<&'static str> {
     let keys: &[&str] = match kind {
-        Kind::PROXY => &["settings", "local_domains", "send_timeout", "acme.single_names"],
+        DefinitionKind::PROXY => &["settings", "local_domains", "send_timeout", "acme.single_names"],
         _ => &["private", "inherit", "skip_login", "rewrite.location", "rewrite.host_from_url"],
     };
 

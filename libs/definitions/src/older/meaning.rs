@@ -12,14 +12,14 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::site::{self, KeyTable};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
 use super::keys::{NORMALISE_PATHS, RETURN_URL, for_each_rule};
 use super::placeholder;
 
 /// The kinds that have keys with a changed default, and that 0.3.0 knew.
-const KINDS: [Kind; 3] = [Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES];
+const KINDS: [DefinitionKind; 3] = [DefinitionKind::SITE, DefinitionKind::DELEGATION, DefinitionKind::SERVICE_RULES];
 
 /// Returns the active text of a version, with all that it means written out.
 #[must_use]
@@ -42,7 +42,7 @@ pub(crate) fn explicit<'a>(store: &Definitions, entry: &DefinitionEntry, text: &
 /// Gives the new keys of a definition from 0.3.0 the active values, where they do not say. Its old file then keeps its meaning too.
 ///
 /// Returns a note if that keeps an old default.
-pub fn inherit(store: &Definitions, key: &Key, table: &mut KeyTable, now_ms: u64) -> Option<String> {
+pub fn inherit(store: &Definitions, key: &DefinitionId, table: &mut KeyTable, now_ms: u64) -> Option<String> {
     let entry = store.current(key).filter(|entry| entry.version().imported_rank > 0 && KINDS.contains(&key.kind))?;
     let values = match text_at(store, entry, now_ms) {
         Some(text) => ChangedDefaults::of(site::table(&text).ok()?),
@@ -92,7 +92,13 @@ impl ChangedDefaults {
     }
 
     /// Writes them wherever a definition would otherwise get a default, and returns those that were needed.
-    fn fill(&self, store: &Definitions, kind: Kind, table: &mut KeyTable, now_ms: u64) -> Vec<(&'static str, bool)> {
+    fn fill(
+        &self,
+        store: &Definitions,
+        kind: DefinitionKind,
+        table: &mut KeyTable,
+        now_ms: u64,
+    ) -> Vec<(&'static str, bool)> {
         let mut filled = Vec::new();
 
         let sees_requests = table.get("passthrough") != Some(&Value::Bool(true));
@@ -120,14 +126,15 @@ impl ChangedDefaults {
 }
 
 /// Whether an administrator has set `normalise_paths` on all proxies that serve a kind.
-fn proxies_have_chosen(store: &Definitions, kind: Kind, now_ms: u64) -> bool {
-    let proxies = store.of_kind(if kind == Kind::SERVICE_RULES { Kind::MESH } else { Kind::PROXY });
+fn proxies_have_chosen(store: &Definitions, kind: DefinitionKind, now_ms: u64) -> bool {
+    let proxies =
+        store.of_kind(if kind == DefinitionKind::SERVICE_RULES { DefinitionKind::MESH } else { DefinitionKind::PROXY });
     let mut texts = proxies.filter_map(|entry| entry.text_at(now_ms)).peekable();
     texts.peek().is_some() && texts.all(|text| text.contains(NORMALISE_PATHS))
 }
 
 /// Whether 0.3.0 cannot have written a text. It has then only carried it for a later release.
-fn has_later_key(key: &Key, text: &str) -> bool {
+fn has_later_key(key: &DefinitionId, text: &str) -> bool {
     text.contains(NORMALISE_PATHS)
         || key.kind.subject().is_some_and(|subject| placeholder::newer_key(subject, &key.name, text).is_some())
 }

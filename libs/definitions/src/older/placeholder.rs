@@ -9,14 +9,14 @@ use overlay_routes::closed::closed_table;
 use overlay_routes::placeholder::carrier_key;
 pub(super) use overlay_routes::placeholder::original;
 use overlay_routes::site;
-use overlay_wire::gossip::sites::{MAX_TEXT_BYTES, Subject};
+use overlay_wire::gossip::sites::{MAX_TEXT_BYTES, SitesEntryKind};
 use serde_json::json;
 
 /// Returns the first key that keeps 0.3.0 from serving a definition.
-pub(crate) fn newer_key(subject: Subject, name: &str, text: &str) -> Option<String> {
+pub(crate) fn newer_key(subject: SitesEntryKind, name: &str, text: &str) -> Option<String> {
     let mut table = site::table(text).ok()?;
     match subject {
-        Subject::Site | Subject::Delegation | Subject::Service => {
+        SitesEntryKind::Site | SitesEntryKind::Delegation | SitesEntryKind::Service => {
             known_keys::reduce_site(&mut table);
             known_keys::first_newer(subject, name, &table)
         }
@@ -25,12 +25,12 @@ pub(crate) fn newer_key(subject: Subject, name: &str, text: &str) -> Option<Stri
 }
 
 /// Returns the text for 0.3.0, unless that release reads the definition as it is.
-pub(super) fn for_older(subject: Subject, name: &str, text: &str) -> Option<String> {
+pub(super) fn for_older(subject: SitesEntryKind, name: &str, text: &str) -> Option<String> {
     let carrier = carrier_key(subject)?;
     let written = site::table(text).ok()?;
 
     let mut table = written.clone();
-    if subject == Subject::Proxy {
+    if subject == SitesEntryKind::Proxy {
         known_keys::reduce_proxy(&mut table);
     } else {
         known_keys::reduce_site(&mut table);

@@ -1,4 +1,4 @@
-//! The requests of releases up to 0.3.0. Each is about one kind, names no version, and knows sites by their `Subject`.
+//! The requests of releases up to 0.3.0. Each is about one kind, names no version, and knows sites by their `SitesEntryKind`.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use overlay_control::api::{
 };
 use overlay_routes::ValidationError;
 use overlay_routing::definitions::Definitions;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::gossip::sites::{EntryKey, Subject};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
+use overlay_wire::gossip::sites::{EntryKey, SitesEntryKind};
 
 use super::meaning;
 use crate::definition::{Definition, key_named, refusal};
@@ -21,13 +21,13 @@ pub use crate::former_names::older_requests::*;
 
 /// Returns the key of a subject's definition. A proxy's state has none.
 #[must_use]
-pub fn key_of(subject: Subject, name: &str) -> Option<Key> {
-    Some(Key::new(Kind::of_subject(subject)?, name))
+pub fn key_of(subject: SitesEntryKind, name: &str) -> Option<DefinitionId> {
+    Some(DefinitionId::new(DefinitionKind::of_subject(subject)?, name))
 }
 
 /// Returns the key by which these requests know a definition of sites or the mesh.
 #[must_use]
-pub fn entry_key(key: &Key) -> Option<EntryKey> {
+pub fn entry_key(key: &DefinitionId) -> Option<EntryKey> {
     Some((key.kind.subject()?, key.name.clone()))
 }
 
@@ -43,7 +43,7 @@ pub fn active_definitions(store: &Definitions, only: Option<&EntryKey>, now_ms: 
 
 /// Converts the answer that has them.
 #[must_use]
-pub fn texts(definitions: Vec<SiteDefinition>) -> BTreeMap<Key, String> {
+pub fn texts(definitions: Vec<SiteDefinition>) -> BTreeMap<DefinitionId, String> {
     definitions.into_iter().filter_map(|found| Some((key_of(found.subject, &found.name)?, found.text?))).collect()
 }
 
@@ -56,7 +56,7 @@ pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Re
     for SiteDefinition { subject, name, text } in definitions {
         let Some(written) = key_of(subject, &name) else {
             return Err(refusal(
-                &Key::new(Kind::PROXY, name),
+                &DefinitionId::new(DefinitionKind::PROXY, name),
                 &ValidationError::new("", "a proxy's state is not a definition"),
             ));
         };
@@ -83,9 +83,9 @@ pub fn request_for(batch: &[DefinitionChange], trial_ms: Option<u64>) -> Result<
         }
         (_, Some(Definition::PublicAddress(public))) => define_edge(EdgeDefinition::Public(public)).into(),
         (_, Some(Definition::Egress(egress))) => define_edge(EdgeDefinition::Egress(egress)).into(),
-        (Kind::SERVICE, None) => ServiceRequest::Remove { name }.into(),
-        (Kind::PUBLIC_ADDRESS, None) => EdgeRequest::Remove { purpose: Purpose::Public, name }.into(),
-        (Kind::EGRESS, None) => EdgeRequest::Remove { purpose: Purpose::Egress, name }.into(),
+        (DefinitionKind::SERVICE, None) => ServiceRequest::Remove { name }.into(),
+        (DefinitionKind::PUBLIC_ADDRESS, None) => EdgeRequest::Remove { purpose: EdgePurpose::Public, name }.into(),
+        (DefinitionKind::EGRESS, None) => EdgeRequest::Remove { purpose: EdgePurpose::Egress, name }.into(),
         _ => site_request(batch, trial_ms),
     })
 }
@@ -95,6 +95,6 @@ fn site_request(batch: &[DefinitionChange], trial_ms: Option<u64>) -> Request {
     SiteRequest::Write { changes: changes.collect(), trial_ms }.into()
 }
 
-fn site_definition(key: &Key, text: Option<String>) -> Option<SiteDefinition> {
+fn site_definition(key: &DefinitionId, text: Option<String>) -> Option<SiteDefinition> {
     entry_key(key).map(|(subject, name)| SiteDefinition { subject, name, text })
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_routing::definitions::ImportedVersion;
 use overlay_routing::definitions::VersionRegister;
 use overlay_routing::gossip::{Gossip, MemberView, MirrorScope};
-use overlay_wire::definition::{Author, Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionAuthor};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::service::Definition;
+use overlay_wire::service::ServiceDefinition;
 
 use super::ExchangeContext;
 use super::timed::{import_of, is_update, plain_versions};
@@ -56,11 +56,11 @@ impl ServiceMirror {
     pub fn import(
         &self,
         here: &mut ExchangeContext<'_>,
-        known: &ParsedDefinitions<Definition>,
+        known: &ParsedDefinitions<ServiceDefinition>,
         saved: &PlainServices,
         members: &[MemberView],
     ) {
-        let own = Author { host: here.gossip.host_id(), name: here.config.node.name.clone() };
+        let own = VersionAuthor { host: here.gossip.host_id(), name: here.config.node.name.clone() };
         let mut originals = configured_imports(here, known, saved, &own);
         let mut copies = Vec::new();
 
@@ -73,7 +73,7 @@ impl ServiceMirror {
                 continue;
             }
 
-            let author = Author { host: member.host, name: member.name.clone() };
+            let author = VersionAuthor { host: member.host, name: member.name.clone() };
             for import in updates(known, &records.definitions, &author) {
                 if is_older || here.gossip.definitions().current(&import.key).is_none() {
                     let list = if records.copies.contains(&import.key.name) { &mut copies } else { &mut originals };
@@ -103,7 +103,7 @@ impl ServiceMirror {
     pub fn export(
         &mut self,
         here: &mut ExchangeContext<'_>,
-        known: &ParsedDefinitions<Definition>,
+        known: &ParsedDefinitions<ServiceDefinition>,
         saved: &PlainServices,
         place: HostZone,
     ) -> Option<PlainServices> {
@@ -158,31 +158,38 @@ pub fn own_versions(here: &ExchangeContext<'_>, saved: &PlainServices) -> PlainS
 /// Returns the versions of the services that older authors still define. Their removals must not expire until those hosts go.
 fn contested_versions<'a>(
     here: &mut ExchangeContext<'_>,
-    known: &'a ParsedDefinitions<Definition>,
-) -> Vec<&'a ParsedVersion<Definition>> {
+    known: &'a ParsedDefinitions<ServiceDefinition>,
+) -> Vec<&'a ParsedVersion<ServiceDefinition>> {
     let mut versions = Vec::new();
     for (host, records) in here.gossip.services() {
         if here.gossip.is_older_author(host) {
             let defined = records.definitions.iter().filter(|(_, version)| version.definition.is_some());
-            versions.extend(defined.filter_map(|(name, _)| known.versions.get(&Key::new(Kind::SERVICE, name))));
+            versions.extend(
+                defined.filter_map(|(name, _)| known.versions.get(&DefinitionId::new(DefinitionKind::SERVICE, name))),
+            );
         }
     }
     versions
 }
 
 fn awaits_import(here: &ExchangeContext<'_>, name: &str, version: &TimedDefinition) -> bool {
-    match here.gossip.definitions().register(&Key::new(Kind::SERVICE, name)).map(VersionRegister::newest) {
+    match here
+        .gossip
+        .definitions()
+        .register(&DefinitionId::new(DefinitionKind::SERVICE, name))
+        .map(VersionRegister::newest)
+    {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
         None => !version.is_expired(here.unix_ms),
     }
 }
 
 fn updates(
-    known: &ParsedDefinitions<Definition>,
+    known: &ParsedDefinitions<ServiceDefinition>,
     versions: &BTreeMap<String, TimedDefinition>,
-    author: &Author,
+    author: &VersionAuthor,
 ) -> Vec<ImportedVersion> {
-    let keyed = versions.iter().map(|(name, version)| (Key::new(Kind::SERVICE, name), version));
+    let keyed = versions.iter().map(|(name, version)| (DefinitionId::new(DefinitionKind::SERVICE, name), version));
     let updates = keyed.filter(|(key, version)| is_update(known, key, version));
     updates.map(|(key, version)| import_of(key, version, author.clone())).collect()
 }
@@ -190,14 +197,14 @@ fn updates(
 /// Returns the services of the configuration that the store lacks, or has not marked as such.
 fn configured_imports(
     here: &ExchangeContext<'_>,
-    known: &ParsedDefinitions<Definition>,
+    known: &ParsedDefinitions<ServiceDefinition>,
     saved: &PlainServices,
-    own: &Author,
+    own: &VersionAuthor,
 ) -> Vec<ImportedVersion> {
     let mut imports = Vec::new();
     for name in here.config.services.definitions.keys() {
         let Some(version) = saved.definitions.get(name) else { continue };
-        let key = Key::new(Kind::SERVICE, name);
+        let key = DefinitionId::new(DefinitionKind::SERVICE, name);
         let is_marked = here.gossip.definitions().text(&key, here.unix_ms).is_some_and(is_configured);
 
         if !is_marked || is_update(known, &key, version) {

@@ -11,9 +11,9 @@ use overlay_routing::definitions::{DefinitionEntry, Definitions, ImportedVersion
 use overlay_routing::gossip::MirrorScope;
 use overlay_services::legacy_store::{LegacyDefinition, LegacyStore};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content, Key};
-use overlay_wire::gossip::services::Timed;
-use overlay_wire::gossip::sites::{Entries, EntryKey, Subject};
+use overlay_wire::definition::{Content, DefinitionId, VersionAuthor};
+use overlay_wire::gossip::services::TimedVersion;
+use overlay_wire::gossip::sites::{EntryKey, SitesEntries, SitesEntryKind};
 use serde::{Deserialize, Serialize};
 
 use super::placeholder;
@@ -35,7 +35,7 @@ const REMOVAL: Content = Content { text: None, trial: None };
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OlderEntry {
     key: EntryKey,
-    timed: Timed<Content>,
+    timed: TimedVersion<Content>,
     /// Whether it was written on this host.
     is_own: bool,
 }
@@ -43,9 +43,9 @@ pub struct OlderEntry {
 impl OlderEntry {
     /// Converts it on the host `own`, unless it is invalid.
     #[must_use]
-    pub fn into_import(self, own: &Author) -> Option<ImportedVersion> {
+    pub fn into_import(self, own: &VersionAuthor) -> Option<ImportedVersion> {
         let host = if self.is_own { own.host } else { UNKNOWN_HOST };
-        import(&self.key, self.timed, Author { host, name: own.name.clone() })
+        import(&self.key, self.timed, VersionAuthor { host, name: own.name.clone() })
     }
 }
 
@@ -56,8 +56,8 @@ pub struct SiteImporter(BTreeMap<HostId, Vec<ImportedVersion>>);
 
 impl SiteImporter {
     /// Takes the entries of a member's document.
-    pub fn handle_entries(&mut self, host: HostId, entries: Entries) {
-        let author = Author { host, name: String::new() };
+    pub fn handle_entries(&mut self, host: HostId, entries: SitesEntries) {
+        let author = VersionAuthor { host, name: String::new() };
         let imports = entries.into_iter().filter_map(|(key, timed)| import(&key, timed, author.clone()));
         self.0.insert(host, imports.take(Content::MAX_ENTRIES).collect());
     }
@@ -98,9 +98,9 @@ impl SiteImporter {
 
 /// Returns the definitions for this host's document.
 #[must_use]
-pub fn mirrored(store: &Definitions, mirror: MirrorScope, own: HostId, now_ms: u64) -> Entries {
+pub fn mirrored(store: &Definitions, mirror: MirrorScope, own: HostId, now_ms: u64) -> SitesEntries {
     if mirror == MirrorScope::Nothing {
-        return Entries::new();
+        return SitesEntries::new();
     }
 
     let published = copies(store, own, now_ms).into_iter().filter(|entry| entry.is_own || mirror == MirrorScope::All);
@@ -113,7 +113,7 @@ pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> 
     let entries = crate::http_entries(store).filter(|entry| !is_forgotten(entry, now_ms));
     let mut entries: Vec<_> = entries.filter_map(|entry| Some((entry.key().kind.subject()?, entry))).collect();
     // An older release could not open a file with a subject that it lacks.
-    entries.retain(|(subject, _)| *subject != Subject::Settings);
+    entries.retain(|(subject, _)| *subject != SitesEntryKind::Settings);
     if entries.len() > Content::MAX_ENTRIES {
         entries.sort_by_key(|(_, entry)| (is_removed(entry, now_ms), Reverse(entry.version().rank)));
         entries.truncate(Content::MAX_ENTRIES);
@@ -124,7 +124,7 @@ pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> 
         let definition = (version.content != REMOVAL).then(|| for_older(subject, &version.key.name, &version.content));
         OlderEntry {
             key: (subject, version.key.name.clone()),
-            timed: Timed { at_ms: version.rank, definition },
+            timed: TimedVersion { at_ms: version.rank, definition },
             is_own: version.author.host == own,
         }
     });
@@ -134,8 +134,8 @@ pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> 
 /// Makes a proxy's tables fit both releases. Of two sites with one name, 0.3.0 takes the last, and others the first.
 pub fn add_placeholders(tables: &mut ProxyTables) {
     if let Some((name, text)) = &mut tables.proxy
-        && let Some(placeholder) = placeholder::for_older(Subject::Proxy, name, text)
-        && placeholder::original(Subject::Proxy, &placeholder).is_some()
+        && let Some(placeholder) = placeholder::for_older(SitesEntryKind::Proxy, name, text)
+        && placeholder::original(SitesEntryKind::Proxy, &placeholder).is_some()
     {
         *text = placeholder;
     }
@@ -143,7 +143,7 @@ pub fn add_placeholders(tables: &mut ProxyTables) {
     let Some(sites) = &mut tables.sites else { return };
     let mut placeholders = Vec::new();
     for SiteText { name, text, scope } in &*sites {
-        if let Some(text) = placeholder::for_older(Subject::Site, name, text) {
+        if let Some(text) = placeholder::for_older(SitesEntryKind::Site, name, text) {
             placeholders.push(SiteText { name: name.clone(), text, scope: scope.clone() });
         }
     }
@@ -152,12 +152,12 @@ pub fn add_placeholders(tables: &mut ProxyTables) {
 
 /// Returns the bytes that a version takes in the document, which may exceed its own.
 #[must_use]
-pub fn published_bytes(key: &Key, content: &Content) -> usize {
+pub fn published_bytes(key: &DefinitionId, content: &Content) -> usize {
     key.kind.subject().map_or(0, |subject| for_older(subject, &key.name, content).bytes())
 }
 
 /// Returns a version as older hosts get it.
-fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
+fn for_older(subject: SitesEntryKind, name: &str, content: &Content) -> Content {
     let mut content = content.clone();
     for text in texts(&mut content) {
         if let Some(placeholder) = placeholder::for_older(subject, name, text) {
@@ -172,7 +172,7 @@ pub(crate) fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> 
     content.text.iter_mut().chain(before_trial)
 }
 
-fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<ImportedVersion> {
+fn import(key: &EntryKey, timed: TimedVersion<Content>, author: VersionAuthor) -> Option<ImportedVersion> {
     if !Content::is_valid(key, &timed) {
         return None;
     }
@@ -199,6 +199,6 @@ fn is_removed(entry: &DefinitionEntry, now_ms: u64) -> bool {
 }
 
 fn is_forgotten(entry: &DefinitionEntry, now_ms: u64) -> bool {
-    let removal: Timed<Content> = Timed { at_ms: entry.version().rank, definition: None };
+    let removal: TimedVersion<Content> = TimedVersion { at_ms: entry.version().rank, definition: None };
     is_removed(entry, now_ms) && removal.is_expired(now_ms)
 }

@@ -4,7 +4,9 @@ use overlay_control::api::ChangeSource;
 use overlay_routes::site;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, ImportedVersion};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Version};
+use overlay_wire::definition::{
+    Content, DefinitionId, DefinitionKind, DefinitionVersion, VersionAuthor, VersionBranch,
+};
 use serde_json::{Value, json};
 
 use super::upgrade::{UpgradedHost, has_warnings, warnings};
@@ -12,17 +14,17 @@ use super::{keys, meaning};
 use crate::Definition;
 use crate::proposal::Proposal;
 
-fn key() -> Key {
-    Key::new(Kind::SITE, "a.test")
+fn key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SITE, "a.test")
 }
 
 /// Returns a store with what 0.3.0 has written.
-fn imported(definitions: &[(Key, Value)]) -> Definitions {
+fn imported(definitions: &[(DefinitionId, Value)]) -> Definitions {
     let imports = definitions.iter().map(|(key, table)| ImportedVersion {
         key: key.clone(),
         rank: 5,
         content: Content { text: Some(table.to_string()), trial: None },
-        author: Author { host: HostId([1; 16]), name: "h1".to_owned() },
+        author: VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() },
     });
 
     let mut store = Definitions::default();
@@ -33,7 +35,13 @@ fn imported(definitions: &[(Key, Value)]) -> Definitions {
 /// Returns a store in which a later release has written the site over one from 0.3.0, or for the first time.
 fn written(table: &Value, imported_rank: u64) -> Definitions {
     let old = imported(&[(key(), table.clone())]).current(&key()).unwrap().version().clone();
-    let version = Version { rank: 9, at_ms: 9, imported_rank, history: vec![Branch { id: 1, length: 1 }], ..old };
+    let version = DefinitionVersion {
+        rank: 9,
+        at_ms: 9,
+        imported_rank,
+        history: vec![VersionBranch { id: 1, length: 1 }],
+        ..old
+    };
 
     let mut store = Definitions::default();
     store.extend([DefinitionEntry::new(version, None).into()]);
@@ -62,7 +70,8 @@ fn new_site_and_chosen_values_stay_as_they_are() {
     assert_eq!(meaning_of(&written(&plain, 0)), plain);
     assert!(meaning::warning(&written(&plain, 0), 10).is_none());
 
-    let proxy = (Key::new(Kind::PROXY, "edge"), json!({ "hosts": ["h1"], "normalise_paths": false }));
+    let proxy =
+        (DefinitionId::new(DefinitionKind::PROXY, "edge"), json!({ "hosts": ["h1"], "normalise_paths": false }));
     assert_eq!(meaning_of(&imported(&[(key(), plain.clone()), proxy])), plain);
     for site in [json!({ "to": "a", "normalise_paths": false }), json!({ "to": "a", "passthrough": true })] {
         assert_eq!(meaning_of(&imported(&[(key(), site.clone())])), site);
@@ -109,10 +118,10 @@ fn upgrade_warns_only_of_what_the_cluster_uses() {
     assert_eq!(warnings(&UpgradedHost::default()), [""; 0]);
 
     let definitions = [
-        (Key::new(Kind::PROXY, "edge"), r#"{"hosts":["h1"]}"#),
-        (Key::new(Kind::SITE, "capped.test"), r#"{"to":"a","max_requests":9}"#),
-        (Key::new(Kind::SITE, "free.test"), r#"{"to":"a"}"#),
-        (Key::new(Kind::SERVICE, "near"), r#"{"locality":{"mode":"strict"}}"#),
+        (DefinitionId::new(DefinitionKind::PROXY, "edge"), r#"{"hosts":["h1"]}"#),
+        (DefinitionId::new(DefinitionKind::SITE, "capped.test"), r#"{"to":"a","max_requests":9}"#),
+        (DefinitionId::new(DefinitionKind::SITE, "free.test"), r#"{"to":"a"}"#),
+        (DefinitionId::new(DefinitionKind::SERVICE, "near"), r#"{"locality":{"mode":"strict"}}"#),
     ];
     let prefix = |text: &str| vec![text.parse().unwrap()];
     let host = UpgradedHost {

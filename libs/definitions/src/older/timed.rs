@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 
 use overlay_routing::definitions::ImportedVersion;
-use overlay_wire::definition::{Author, Content, Key};
-use overlay_wire::gossip::services::Timed;
+use overlay_wire::definition::{Content, DefinitionId, VersionAuthor};
+use overlay_wire::gossip::services::TimedVersion;
 use overlay_wire::service::is_service_name;
 
 use crate::stored::{ParsedDefinitions, ParsedVersion, StoredText};
@@ -13,14 +13,22 @@ use crate::stored::{ParsedDefinitions, ParsedVersion, StoredText};
 const MAX_REMOVALS: usize = 1024;
 
 /// Whether an older release's version may be an update, rather than outdated or an echo of the active version.
-pub(super) fn is_update<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, version: &Timed<T>) -> bool {
+pub(super) fn is_update<T: StoredText>(
+    known: &ParsedDefinitions<T>,
+    key: &DefinitionId,
+    version: &TimedVersion<T>,
+) -> bool {
     match known.versions.get(key) {
         Some(current) => version.at_ms >= current.entry.version().rank && *version != current.timed,
         None => known.source.current(key).is_none_or(|unreadable| version.at_ms > unreadable.version().rank),
     }
 }
 
-pub(super) fn import_of<T: StoredText>(key: Key, version: &Timed<T>, author: Author) -> ImportedVersion {
+pub(super) fn import_of<T: StoredText>(
+    key: DefinitionId,
+    version: &TimedVersion<T>,
+    author: VersionAuthor,
+) -> ImportedVersion {
     let content = Content { text: version.definition.as_ref().map(T::to_text), trial: None };
     ImportedVersion { key, rank: version.at_ms, content, author }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_control::first_names;
 use overlay_routes::site::KeyTable;
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::service::LocalityMode;
 
 use crate::{Definition, DefinitionSet};
@@ -59,20 +59,21 @@ pub fn warnings(host: &UpgradedHost) -> Vec<String> {
          add --dns to your scripts if containers on a bridge use the overlay's names",
     );
 
-    let uncapped = |kinds: &[Kind], cap: &str| {
+    let uncapped = |kinds: &[DefinitionKind], cap: &str| {
         let tables = tables(&host.definitions, kinds).filter(|(_, table)| !table.contains_key(cap));
         first_names(tables.map(|(key, _)| &key.name))
     };
     warn(
-        uncapped(&[Kind::PROXY], "max_client_connections"),
+        uncapped(&[DefinitionKind::PROXY], "max_client_connections"),
         "the proxy NAMES no longer limits a client to 256 connections; set `max_client_connections` if you relied on that",
     );
     warn(
-        uncapped(&[Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES], "max_requests"),
+        uncapped(&[DefinitionKind::SITE, DefinitionKind::DELEGATION, DefinitionKind::SERVICE_RULES], "max_requests"),
         "requests for NAMES are no longer limited to 4,096 at once; set `max_requests` if you relied on that",
     );
 
-    let has_proxies = tables(&host.definitions, &[Kind::PROXY, Kind::SERVICE_RULES]).next().is_some();
+    let has_proxies =
+        tables(&host.definitions, &[DefinitionKind::PROXY, DefinitionKind::SERVICE_RULES]).next().is_some();
     let near = host.definitions.iter().filter_map(|(key, definition)| match definition {
         Definition::Service(service) if has_proxies && service.locality.mode != LocalityMode::Off => Some(&key.name),
         _ => None,
@@ -84,7 +85,10 @@ pub fn warnings(host: &UpgradedHost) -> Vec<String> {
     warnings
 }
 
-fn tables<'a>(definitions: &'a DefinitionSet, kinds: &[Kind]) -> impl Iterator<Item = (&'a Key, &'a KeyTable)> {
+fn tables<'a>(
+    definitions: &'a DefinitionSet,
+    kinds: &[DefinitionKind],
+) -> impl Iterator<Item = (&'a DefinitionId, &'a KeyTable)> {
     let of_kinds = definitions.iter().filter(|(key, _)| kinds.contains(&key.kind));
     of_kinds.filter_map(|(key, definition)| Some((key, definition.keys()?)))
 }

@@ -6,9 +6,9 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routes::{ProxyDefinition, site};
 use overlay_routing::definitions::DefinitionEdit;
 use overlay_routing::gossip::MemberView;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::body::FEATURE_MESH;
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use serde_json::Value;
 
 use super::{Proposal, ProposalReview};
@@ -34,23 +34,31 @@ fn refuse_keys_of_0_5(proposal: &Proposal, members: &[MemberView], review: &mut 
     // These read the store themselves, and know nothing of a proxy that they cannot read.
     let readers = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
     let readers: BTreeSet<&str> = readers.map(|member| member.name.as_str()).collect();
-    let changes_proxy = review.edits.iter().any(|edit| edit.key().kind == Kind::PROXY);
+    let changes_proxy = review.edits.iter().any(|edit| edit.key().kind == DefinitionKind::PROXY);
     let faults_before = review.faults.len();
 
-    for kind in [Kind::PROXY, Kind::SITE, Kind::DELEGATION, Kind::SETTINGS, Kind::SERVICE_RULES] {
+    for kind in [
+        DefinitionKind::PROXY,
+        DefinitionKind::SITE,
+        DefinitionKind::DELEGATION,
+        DefinitionKind::SETTINGS,
+        DefinitionKind::SERVICE_RULES,
+    ] {
         for (name, text) in proposal.outcome(kind) {
-            let key = Key::new(kind, name);
+            let key = DefinitionId::new(kind, name);
             if !changes_proxy && !proposal.changes.contains_key(&key) {
                 continue;
             }
             let Some(newer) = needed_key_of_0_5(kind, text) else { continue };
 
             let mut hosts = match kind {
-                Kind::PROXY => older.proxies.iter().filter(|(_, proxy)| **proxy == name).map(|it| *it.0).collect(),
-                Kind::SERVICE_RULES => older.all.clone(),
-                _ => older.serving(Subject::Site, text),
+                DefinitionKind::PROXY => {
+                    older.proxies.iter().filter(|(_, proxy)| **proxy == name).map(|it| *it.0).collect()
+                }
+                DefinitionKind::SERVICE_RULES => older.all.clone(),
+                _ => older.serving(SitesEntryKind::Site, text),
             };
-            hosts.extend(readers.iter().filter(|_| kind == Kind::PROXY));
+            hosts.extend(readers.iter().filter(|_| kind == DefinitionKind::PROXY));
 
             // An older host that has joined since must not block every change.
             let had_it = |text| needed_key_of_0_5(kind, text).is_some();
@@ -67,7 +75,7 @@ fn refuse_keys_of_0_5(proposal: &Proposal, members: &[MemberView], review: &mut 
 }
 
 fn ran_proxy(proposal: &Proposal, host: &str) -> bool {
-    let texts = proposal.current.of_kind(Kind::PROXY).filter_map(|entry| entry.text_at(proposal.now_ms));
+    let texts = proposal.current.of_kind(DefinitionKind::PROXY).filter_map(|entry| entry.text_at(proposal.now_ms));
     texts.flat_map(ProxyDefinition::parse).any(|proxy| proxy.hosts.iter().any(|it| it == host))
 }
 
@@ -110,15 +118,15 @@ fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut ProposalR
         return;
     }
 
-    let edited: BTreeSet<Key> = review.edits.iter().map(DefinitionEdit::key).cloned().collect();
-    let changes_proxy = edited.iter().any(|key| key.kind == Kind::PROXY);
+    let edited: BTreeSet<DefinitionId> = review.edits.iter().map(DefinitionEdit::key).cloned().collect();
+    let changes_proxy = edited.iter().any(|key| key.kind == DefinitionKind::PROXY);
     let mut closed = BTreeSet::new();
     let mut closing_hosts = BTreeSet::new();
 
-    for subject in [Subject::Site, Subject::Delegation, Subject::Service] {
-        let Some(kind) = Kind::of_subject(subject) else { continue };
+    for subject in [SitesEntryKind::Site, SitesEntryKind::Delegation, SitesEntryKind::Service] {
+        let Some(kind) = DefinitionKind::of_subject(subject) else { continue };
         for (name, text) in proposal.outcome(kind) {
-            let key = Key::new(kind, name);
+            let key = DefinitionId::new(kind, name);
             if !changes_proxy && !edited.contains(&key) {
                 continue;
             }
@@ -160,7 +168,7 @@ impl<'a> OlderHosts<'a> {
         let all: BTreeSet<&str> = older.map(|member| member.name.as_str()).collect();
 
         let mut proxies = BTreeMap::new();
-        for (name, text) in proposal.outcome(Kind::PROXY) {
+        for (name, text) in proposal.outcome(DefinitionKind::PROXY) {
             let Ok(proxy) = ProxyDefinition::parse(text) else { continue };
             for host in proxy.hosts.iter().filter_map(|host| all.get(host.as_str())) {
                 proxies.entry(*host).or_insert(name);
@@ -169,9 +177,9 @@ impl<'a> OlderHosts<'a> {
         Self { all, proxies }
     }
 
-    fn serving(&self, subject: Subject, text: &str) -> BTreeSet<&'a str> {
+    fn serving(&self, subject: SitesEntryKind, text: &str) -> BTreeSet<&'a str> {
         // Every host has a proxy of the mesh.
-        if subject == Subject::Service {
+        if subject == SitesEntryKind::Service {
             return self.all.clone();
         }
 
@@ -185,7 +193,7 @@ impl<'a> OlderHosts<'a> {
     }
 }
 
-fn refusal(subject: Subject, name: &str, newer: &str, hosts: &BTreeSet<&str>) -> ApiError {
+fn refusal(subject: SitesEntryKind, name: &str, newer: &str, hosts: &BTreeSet<&str>) -> ApiError {
     let hosts = first_names(hosts);
     let what = format!("the {} {name} was refused, and nothing was changed", subject.noun());
     let why = format!("{newer}: the proxy on {hosts} is of release 0.3.0, which does not know this key or its value");

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use overlay_config::PublicKey;
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::service::SpecError;
 use serde::{Deserialize, Serialize};
 
@@ -23,10 +23,10 @@ struct StoredDevice {
     expires_unix: Option<u64>,
 }
 
-impl StoredText for Device {
-    const KINDS: &'static [Kind] = &[Kind::DEVICE];
+impl StoredText for DeviceSpec {
+    const KINDS: &'static [DefinitionKind] = &[DefinitionKind::DEVICE];
 
-    fn parse(key: &Key, text: &str) -> Result<Self, SpecError> {
+    fn parse(key: &DefinitionId, text: &str) -> Result<Self, SpecError> {
         let stored = serde_json::from_str(text).map_err(|error| malformed(&error))?;
         let StoredDevice { host, public_key, mut addresses, networks, expires_unix } = stored;
         addresses.sort_unstable();

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::Key;
-use overlay_wire::gossip::services::Timed;
+use overlay_wire::definition::DefinitionId;
+use overlay_wire::gossip::services::TimedVersion;
 use overlay_wire::service::SpecError;
 
 use super::StoredText;
@@ -18,16 +18,16 @@ pub struct ParsedVersion<T> {
     /// The version.
     pub entry: Arc<DefinitionEntry>,
     /// Its time is the one that older releases see, so that all hosts settle conflicts over addresses alike.
-    pub timed: Timed<T>,
+    pub timed: TimedVersion<T>,
 }
 
 /// The active versions of one type. A text is parsed only when it changes.
 #[derive(Debug)]
 pub struct ParsedDefinitions<T> {
     /// Those that this release can read, including removals.
-    pub versions: BTreeMap<Key, ParsedVersion<T>>,
+    pub versions: BTreeMap<DefinitionId, ParsedVersion<T>>,
     /// The others.
-    pub unreadable: BTreeMap<Key, SpecError>,
+    pub unreadable: BTreeMap<DefinitionId, SpecError>,
     pub(crate) source: Definitions,
 }
 
@@ -83,8 +83,10 @@ impl<T: StoredText> ParsedDefinitions<T> {
 
             match parsed {
                 Ok(definition) => {
-                    self.versions
-                        .insert(key, ParsedVersion { entry: Arc::clone(entry), timed: Timed { at_ms, definition } });
+                    self.versions.insert(
+                        key,
+                        ParsedVersion { entry: Arc::clone(entry), timed: TimedVersion { at_ms, definition } },
+                    );
                 }
                 Err(error) => {
                     self.unreadable.insert(key, error);

@@ -11,7 +11,7 @@ use overlay_routing::definitions::{
     DefinitionEdit, DefinitionEntry, Definitions, TrialStage, TrialVerdict, VersionRegister,
 };
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind, TrialId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 
 use super::{check_idle, end_trial};
 
@@ -26,7 +26,7 @@ pub struct EndTrialRequest<'a> {
     /// The outcome.
     pub verdict: TrialVerdict,
     /// The kinds of definition that it concerns.
-    pub kinds: &'a [Kind],
+    pub kinds: &'a [DefinitionKind],
     /// The trial, or `None` for all.
     pub id: Option<TrialId>,
 }
@@ -69,7 +69,7 @@ impl OwnTrials {
     /// Notes a request for a trial, which has added `written` to `store`.
     pub fn handle_request(&mut self, store: &Definitions, written: &[Arc<DefinitionEntry>], now_ms: u64) {
         // An earlier trial is no longer the caller's once it is over, or once this one tries all its definitions again.
-        let keys: BTreeSet<&Key> = written.iter().map(|entry| entry.key()).collect();
+        let keys: BTreeSet<&DefinitionId> = written.iter().map(|entry| entry.key()).collect();
         let others = store.entries().filter(|entry| entry.is_running(now_ms) && !keys.contains(entry.key()));
         let running: BTreeSet<TrialId> = others.filter_map(|entry| entry.trial_name()).collect();
         self.begun.retain(|(id, _)| running.contains(id));
@@ -213,7 +213,7 @@ impl EndTrialRequest<'_> {
     }
 }
 
-fn stage(store: &Definitions, id: TrialId, kinds: &[Kind], now_ms: u64) -> Option<TrialStage> {
+fn stage(store: &Definitions, id: TrialId, kinds: &[DefinitionKind], now_ms: u64) -> Option<TrialStage> {
     stage_among(store.registers().filter(|register| kinds.contains(&register.current().key().kind)), id, now_ms)
 }
 

@@ -13,7 +13,7 @@ use overlay_routing::definitions::ImportedVersion;
 use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
-use overlay_wire::gossip::sites::{Parts, Sites};
+use overlay_wire::gossip::sites::{EntryParts, SitesTable};
 use serde::{Deserialize, Serialize};
 
 use super::supervisor::{ProxyDemand, ProxyEndpoint, ProxyKind};
@@ -117,7 +117,7 @@ pub enum CoordinatorJob {
 #[derive(Debug)]
 pub struct SitePublication {
     /// This host's document, if it has changed.
-    pub(super) document: Option<Parts>,
+    pub(super) document: Option<EntryParts>,
     /// The members that should get it first.
     pub(super) first_to: Vec<HostId>,
     /// The versions from older members that the store lacks.
@@ -128,7 +128,7 @@ impl SitePublication {
     /// Makes the changes.
     pub fn apply(self, gossip: &mut Gossip, now: ClockReading) {
         if let Some(document) = &self.document {
-            gossip.publish_table::<Sites>(document, &self.first_to, now.instant);
+            gossip.publish_table::<SitesTable>(document, &self.first_to, now.instant);
         }
         gossip.import_definitions(self.imports, now.unix_ms, now.instant);
     }

@@ -12,8 +12,8 @@ use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRunState, Prox
 use overlay_routing::definitions::{Definitions, ImportedVersion};
 use overlay_routing::gossip::MirrorScope;
 use overlay_wire::HostId;
-use overlay_wire::definition::Kind;
-use overlay_wire::gossip::sites::Parts;
+use overlay_wire::definition::DefinitionKind;
+use overlay_wire::gossip::sites::EntryParts;
 
 use super::messages::{CoordinatorAction, CoordinatorInput, CoordinatorJob, HostState, SitePublication, WriteId};
 use super::round::{ProxyFeature, RoundContext, RoundDue};
@@ -72,7 +72,7 @@ struct SitesProgress {
     /// The versions from older members that gossip has not been given yet.
     imports: Vec<ImportedVersion>,
     /// This host's document, as gossip has it.
-    document: Option<Parts>,
+    document: Option<EntryParts>,
     /// Definitions that the mesh has not been given yet.
     mesh_definitions: Option<MeshDefinitions>,
     must_save: bool,
@@ -124,8 +124,9 @@ impl SitesFeature {
     }
 
     pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: MirrorScope) {
-        let concerns_urls = self.plan.urls.has_any && !definitions.has_same(&self.definitions, Kind::PUBLIC_ADDRESS);
-        let forgets_guards = !definitions.has_same(&self.definitions, Kind::KEPT_GUARDS);
+        let concerns_urls =
+            self.plan.urls.has_any && !definitions.has_same(&self.definitions, DefinitionKind::PUBLIC_ADDRESS);
+        let forgets_guards = !definitions.has_same(&self.definitions, DefinitionKind::KEPT_GUARDS);
         if mirror != self.mirror || concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {
             self.progress.has_new_definitions = true;
             self.progress.has_updates = true;

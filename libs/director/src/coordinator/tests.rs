@@ -9,8 +9,8 @@ use overlay_control::{ApiError, Code};
 use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content, Key, Kind};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, VersionAuthor};
+use overlay_wire::gossip::sites::SitesEntryKind;
 use parking_lot::Mutex;
 
 use super::*;
@@ -96,14 +96,14 @@ impl Driver {
     }
 
     fn define_proxy(&mut self) -> WriteId {
-        self.define(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#, None)
+        self.define(SitesEntryKind::Proxy, "edge", r#"{"hosts":["h1"]}"#, None)
     }
 
     fn define_site(&mut self, name: &str, trial_ms: Option<u64>) -> WriteId {
-        self.define(Subject::Site, name, r#"{"to":"web"}"#, trial_ms)
+        self.define(SitesEntryKind::Site, name, r#"{"to":"web"}"#, trial_ms)
     }
 
-    fn define(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> WriteId {
+    fn define(&mut self, subject: SitesEntryKind, name: &str, text: &str, trial_ms: Option<u64>) -> WriteId {
         let inputs = self.coordinator.site_inputs(&self.host);
         let gossip_inputs = GossipInputs::alone(OWN, &self.store);
         let here = inputs.surroundings(&gossip_inputs, self.now.unix_ms);
@@ -246,12 +246,13 @@ fn unused_cluster_has_no_timer_and_plans_no_sites() {
 #[test]
 fn changed_definition_causes_a_plan_only_if_it_concerns_sites() {
     let mut driver = Driver::busy();
-    for (kind, plans) in [(Kind::NETWORK, 0), (Kind::SITE, 1)] {
+    for (kind, plans) in [(DefinitionKind::NETWORK, 0), (DefinitionKind::SITE, 1)] {
         let content = Content { text: Some("{}".to_owned()), trial: None };
-        let author = Author { host: OWN, name: "h1".to_owned() };
-        driver
-            .store
-            .import([ImportedVersion { key: Key::new(kind, "a"), rank: 1, content, author }], driver.now.unix_ms);
+        let author = VersionAuthor { host: OWN, name: "h1".to_owned() };
+        driver.store.import(
+            [ImportedVersion { key: DefinitionId::new(kind, "a"), rank: 1, content, author }],
+            driver.now.unix_ms,
+        );
         driver.seen.site_plans = 0;
 
         driver.coordinator.handle_definitions(&driver.store, MirrorScope::Nothing);

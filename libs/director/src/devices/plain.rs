@@ -5,7 +5,7 @@ use overlay_control::Timestamp;
 use overlay_control::api::DeviceDefinition;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
-use overlay_wire::device::Device;
+use overlay_wire::device::DeviceSpec;
 
 /// The hosts that a device can name.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ pub struct DeviceHosts<'a> {
 impl DeviceHosts<'_> {
     /// Returns the plain form of a device.
     #[must_use]
-    pub fn plain(&self, device: &Device) -> DeviceDefinition {
+    pub fn plain(&self, device: &DeviceSpec) -> DeviceDefinition {
         let time = |seconds: u64| Timestamp::from_unix_ms(seconds.saturating_mul(1000)).to_short_string();
 
         DeviceDefinition {

@@ -11,8 +11,8 @@ use overlay_routing::networks::ClusterNetworks;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::service::{SpecError, is_service_name};
 
@@ -46,12 +46,12 @@ pub struct DeviceReviewContext<'a> {
 #[must_use]
 pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> ProposalReview {
     let Proposal { current, now_ms, .. } = proposal;
-    let keys = current.of_kind(Kind::DEVICE).map(|entry| entry.key());
-    let devices = keys.filter_map(|key| Some((key, Device::in_force(current, key, *now_ms)?))).collect();
+    let keys = current.of_kind(DefinitionKind::DEVICE).map(|entry| entry.key());
+    let devices = keys.filter_map(|key| Some((key, DeviceSpec::in_force(current, key, *now_ms)?))).collect();
     let mut reviewer =
         DeviceReviewer { proposal, context, devices, changed: Vec::new(), review: ProposalReview::default() };
 
-    for (key, text) in proposal.of_kind(Kind::DEVICE) {
+    for (key, text) in proposal.of_kind(DefinitionKind::DEVICE) {
         let Some(text) = text else {
             reviewer.devices.remove(key);
             reviewer.review.edits.extend(proposal.edit(key, None));
@@ -93,14 +93,14 @@ struct DeviceReviewer<'a> {
     proposal: &'a Proposal,
     context: &'a DeviceReviewContext<'a>,
     /// All devices, with the changes that have passed so far.
-    devices: BTreeMap<&'a Key, Device>,
+    devices: BTreeMap<&'a DefinitionId, DeviceSpec>,
     /// The devices that are new, or have another host, key or address.
-    changed: Vec<&'a Key>,
+    changed: Vec<&'a DefinitionId>,
     review: ProposalReview,
 }
 
 impl<'a> DeviceReviewer<'a> {
-    fn define(&mut self, key: &'a Key, text: &str) -> Result<(), SpecError> {
+    fn define(&mut self, key: &'a DefinitionId, text: &str) -> Result<(), SpecError> {
         let Some(device) = self.read(key, text)? else { return Ok(()) };
         let Proposal { current, now_ms, .. } = self.proposal;
         let before = self.devices.get(key);
@@ -144,7 +144,7 @@ impl<'a> DeviceReviewer<'a> {
     }
 
     /// Converts a plain text. A device whose host is unknown only causes a note.
-    fn read(&mut self, key: &Key, text: &str) -> Result<Option<Device>, SpecError> {
+    fn read(&mut self, key: &DefinitionId, text: &str) -> Result<Option<DeviceSpec>, SpecError> {
         check_name(&key.name).map_err(|error| SpecError { field: "definition", why: error.why })?;
         let definition = serde_json::from_str(text).map_err(|error| malformed(&error))?;
         let DeviceDefinition { host: host_name, public_key, mut addresses, networks, expires } = definition;
@@ -161,7 +161,7 @@ impl<'a> DeviceReviewer<'a> {
             return Ok(None);
         };
 
-        let device = Device { host, public_key: public_key.0, addresses, networks, expires_unix };
+        let device = DeviceSpec { host, public_key: public_key.0, addresses, networks, expires_unix };
         device.check(&key.name)?;
         Ok(Some(device))
     }
@@ -178,7 +178,7 @@ impl<'a> DeviceReviewer<'a> {
         Err(SpecError { field: "public_key", why: why.to_owned() })
     }
 
-    fn check_host(&self, device: &Device) -> Result<(), SpecError> {
+    fn check_host(&self, device: &DeviceSpec) -> Result<(), SpecError> {
         let DeviceReviewContext { hosts, nodes, .. } = self.context;
         let host = hosts.name_or_id(device.host);
 
@@ -197,7 +197,7 @@ impl<'a> DeviceReviewer<'a> {
         Ok(())
     }
 
-    fn check_addresses(&self, device: &Device) -> Result<(), SpecError> {
+    fn check_addresses(&self, device: &DeviceSpec) -> Result<(), SpecError> {
         let DeviceReviewContext { hosts, rib, used_addresses, .. } = self.context;
         let host = hosts.name_or_id(device.host);
         let owner = if device.host == hosts.own { PrefixOwner::Local } else { PrefixOwner::Member(device.host) };
@@ -232,11 +232,15 @@ impl<'a> DeviceReviewer<'a> {
         }
     }
 
-    fn note_unknown_networks(&mut self, key: &Key, device: &Device) {
+    fn note_unknown_networks(&mut self, key: &DefinitionId, device: &DeviceSpec) {
         let exists = |name: &str| {
             name == DEFAULT_NETWORK
                 || self.context.networks.get(name).is_some()
-                || self.proposal.changes.get(&Key::new(Kind::NETWORK, name)).is_some_and(Option::is_some)
+                || self
+                    .proposal
+                    .changes
+                    .get(&DefinitionId::new(DefinitionKind::NETWORK, name))
+                    .is_some_and(Option::is_some)
         };
 
         let unknown = first_names(device.networks.iter().filter(|name| !exists(name)));
@@ -256,7 +260,7 @@ impl<'a> DeviceReviewer<'a> {
     }
 }
 
-fn collision(device: &Device, other_key: &Key, other: &Device) -> Option<SpecError> {
+fn collision(device: &DeviceSpec, other_key: &DefinitionId, other: &DeviceSpec) -> Option<SpecError> {
     if device.public_key == other.public_key {
         return Some(SpecError { field: "public_key", why: format!("{other_key} has the same key") });
     }

@@ -7,7 +7,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::Prefix;
-use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose, TrafficPolicy, is_announceable};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, MAX_ADDRESSES, TrafficPolicy, is_announceable};
 use overlay_wire::kubernetes::EndpointState;
 
 use crate::{PublicProxy, address_user};
@@ -20,7 +20,7 @@ const NOT_NAMED: &str = "this host is not among those named for it";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DesiredAddress {
     /// The services and the rule that have it, the oldest first.
-    pub(crate) users: Vec<(Purpose, String)>,
+    pub(crate) users: Vec<(EdgePurpose, String)>,
     /// Whether further services or a rule may use it. Those of Kubernetes are shared only among its Services.
     is_shareable: bool,
     /// The hosts that may announce it; all if empty.
@@ -32,14 +32,14 @@ pub(crate) struct DesiredAddress {
 }
 
 impl DesiredAddress {
-    fn new(purpose: Purpose, name: &str, hosts: &[String], this_host: &str) -> Self {
+    fn new(purpose: EdgePurpose, name: &str, hosts: &[String], this_host: &str) -> Self {
         let is_named = hosts.is_empty() || hosts.iter().any(|host| host == this_host);
         let (users, blocker) = (vec![(purpose, name.to_owned())], (!is_named).then_some(NOT_NAMED));
         Self { users, is_shareable: false, hosts: hosts.to_vec(), blocker, is_unserved: false }
     }
 
     /// Whether it has a user of this kind.
-    pub(crate) fn has(&self, purpose: Purpose) -> bool {
+    pub(crate) fn has(&self, purpose: EdgePurpose) -> bool {
         self.users.iter().any(|(of, _)| *of == purpose)
     }
 
@@ -100,7 +100,7 @@ impl DesiredAddresses {
             for address in &egress.exit.addresses {
                 all.insert(
                     *address,
-                    DesiredAddress::new(Purpose::Egress, name, &egress.exit.gateways, here.name),
+                    DesiredAddress::new(EdgePurpose::Egress, name, &egress.exit.gateways, here.name),
                     here,
                 );
             }
@@ -121,13 +121,13 @@ impl DesiredAddresses {
     pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: EdgeContext<'_>) {
         let name = address_user(&proxy.name);
         for address in &proxy.public.addresses {
-            let desired = DesiredAddress::new(Purpose::Public, &name, &proxy.public.hosts, here.name);
+            let desired = DesiredAddress::new(EdgePurpose::Public, &name, &proxy.public.hosts, here.name);
             self.insert(*address, DesiredAddress { is_unserved: !proxy.is_served, ..desired }, here);
         }
     }
 
     /// Whether an address is usable and belongs to this service or rule.
-    pub(crate) fn belongs_to(&self, address: IpAddr, purpose: Purpose, name: &str) -> bool {
+    pub(crate) fn belongs_to(&self, address: IpAddr, purpose: EdgePurpose, name: &str) -> bool {
         self.usable.get(&address).is_some_and(|desired| desired.users.iter().any(|it| it.0 == purpose && it.1 == name))
     }
 
@@ -157,9 +157,9 @@ impl DesiredAddresses {
                     let lacks_endpoint = external.traffic == TrafficPolicy::Local && is_local != Some(true);
                     lacks_endpoint.then_some("externalTrafficPolicy is Local, and this node has no ready endpoint")
                 };
-                let (users, is_unserved) = (vec![(Purpose::Public, key.to_owned())], is_local.is_none());
+                let (users, is_unserved) = (vec![(EdgePurpose::Public, key.to_owned())], is_local.is_none());
                 // The issuer lets Services share an address only if the same nodes can announce it for all of them.
-                if let Some(first) = self.usable.get_mut(address).filter(|first| first.has(Purpose::Public)) {
+                if let Some(first) = self.usable.get_mut(address).filter(|first| first.has(EdgePurpose::Public)) {
                     first.users.extend(users);
                     (first.blocker, first.is_unserved) = (first.blocker.or(blocker), first.is_unserved && is_unserved);
                     continue;
@@ -177,7 +177,7 @@ impl DesiredAddresses {
         let why = if let Some(first) = self.usable.get_mut(&address) {
             let may_share = first.is_shareable
                 && desired.is_shareable
-                && !(first.has(Purpose::Egress) && desired.has(Purpose::Egress));
+                && !(first.has(EdgePurpose::Egress) && desired.has(EdgePurpose::Egress));
             if may_share && first.narrow(&desired.hosts, here.name) {
                 first.users.extend(desired.users);
                 return;
@@ -200,7 +200,7 @@ impl DesiredAddresses {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::edge::Public;
+    use overlay_wire::edge::PublicAddresses;
 
     use super::*;
 
@@ -208,7 +208,7 @@ mod tests {
         let mut all = KubernetesTables::default();
         all.apply(serde_json::from_str(tables).unwrap());
         let definition = |(name, address): &(&str, &str)| {
-            let public = Public { addresses: vec![address.parse().unwrap()], ..Public::default() };
+            let public = PublicAddresses { addresses: vec![address.parse().unwrap()], ..PublicAddresses::default() };
             ((*name).to_owned(), EdgeDefinition::Public(public))
         };
         let overlay = ["10.42.0.0/16".parse().unwrap()];
@@ -220,7 +220,7 @@ mod tests {
     fn services_share_an_address_and_the_overlays_own_are_refused() {
         let found = desired("{}", &[("old", "192.0.2.80"), ("new", "192.0.2.80"), ("inner", "10.42.1.9")]);
         assert_eq!(found.usable.len(), 1);
-        assert!(["old", "new"].iter().all(|name| found.belongs_to([192, 0, 2, 80].into(), Purpose::Public, name)));
+        assert!(["old", "new"].iter().all(|name| found.belongs_to([192, 0, 2, 80].into(), EdgePurpose::Public, name)));
         let whys: Vec<_> = found.problems.iter().map(|it| it.why.as_str()).collect();
         assert_eq!(whys, ["it lies in 10.42.0.0/16, which belongs to the overlay"]);
     }

@@ -8,10 +8,10 @@ use overlay_control::api::EgressInfo;
 use overlay_dataplane::egress::{EgressGateway, EgressRoute, EgressTable, address_for};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EgressSnat;
-use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
-use overlay_wire::gossip::Labels;
-use overlay_wire::kubernetes::Cluster;
-use overlay_wire::kubernetes::policy::{Namespaces, PodSet, PolicyTables, Workload};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EgressSpec};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::kubernetes::ClusterInfo;
+use overlay_wire::kubernetes::policy::{NamespaceSelector, PodSet, PolicyTables, Workload};
 
 use super::DesiredAddresses;
 use crate::pod_policy::OwnPodAddresses;
@@ -24,25 +24,25 @@ pub(crate) type EgressByContainer = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 pub(crate) struct ActiveEgressRule {
     name: Arc<str>,
     selector: EgressSelector,
-    exit: Arc<Exit>,
+    exit: Arc<EgressSpec>,
     /// Those of its addresses that no other definition has taken.
     usable: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
 enum EgressSelector {
-    Labels(Labels),
+    Labels(LabelSet),
     Pods(PodSet),
 }
 
 /// The rules of Kubernetes and of commands, in the order of their names.
 pub(crate) fn rules(
-    cluster: &Cluster,
+    cluster: &ClusterInfo,
     definitions: &[(String, EdgeDefinition)],
     desired: &DesiredAddresses,
 ) -> Vec<ActiveEgressRule> {
-    let rule = |name: &str, selector, exit: &Exit| {
-        let usable = exit.addresses.iter().copied().filter(|it| desired.belongs_to(*it, Purpose::Egress, name));
+    let rule = |name: &str, selector, exit: &EgressSpec| {
+        let usable = exit.addresses.iter().copied().filter(|it| desired.belongs_to(*it, EdgePurpose::Egress, name));
         ActiveEgressRule { name: name.into(), selector, exit: Arc::new(exit.clone()), usable: usable.collect() }
     };
     let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, EgressSelector::Pods(it.pods.clone()), &it.exit));
@@ -79,20 +79,20 @@ impl EgressSelection {
         pods: Option<(&OwnPodAddresses, &PolicyTables)>,
     ) -> Self {
         let of_pods: BTreeSet<&IpAddr> = labels.pods.values().flat_map(|(_, addresses)| addresses).collect();
-        let chooses = |rule: &ActiveEgressRule, address: &IpAddr, has: &Labels| match &rule.selector {
+        let chooses = |rule: &ActiveEgressRule, address: &IpAddr, has: &LabelSet| match &rule.selector {
             EgressSelector::Labels(desired) => Some(desired.iter().all(|(key, value)| has.get(key) == Some(value))),
             EgressSelector::Pods(_) if !of_pods.contains(address) => Some(false),
             EgressSelector::Pods(set) => {
                 let (pods, tables) = pods?;
                 let Workload::Pod(pod) = pods.workloads.get(address)? else { return Some(false) };
                 let is_in_namespace = match &set.namespaces {
-                    Namespaces::Named(name) => *name == pod.namespace,
-                    Namespaces::Selected(selector) => selector.matches(tables.namespaces.get(&pod.namespace)?),
+                    NamespaceSelector::Named(name) => *name == pod.namespace,
+                    NamespaceSelector::Selected(selector) => selector.matches(tables.namespaces.get(&pod.namespace)?),
                 };
                 Some(is_in_namespace && set.pods.matches(&pod.labels))
             }
         };
-        let indices = |address: &IpAddr, has: &Labels| {
+        let indices = |address: &IpAddr, has: &LabelSet| {
             let mut indices = Vec::new();
             for (index, rule) in rules.iter().enumerate().filter(|(_, it)| address_for(&it.exit, *address).is_some()) {
                 indices.extend(chooses(rule, address, has)?.then_some(index));
@@ -134,7 +134,7 @@ impl EgressSelection {
         let info = |(index, rule): (usize, &ActiveEgressRule)| EgressInfo {
             name: rule.name.to_string(),
             labels: if let EgressSelector::Labels(labels) = &rule.selector { Some(labels.clone()) } else { None },
-            exit: Exit::clone(&rule.exit),
+            exit: EgressSpec::clone(&rule.exit),
             chosen: self.own.iter().filter(|(_, indices)| indices.contains(&index)).map(|(it, _)| *it).collect(),
         };
         rules.iter().enumerate().map(info).collect()
@@ -145,7 +145,7 @@ impl EgressSelection {
 pub(crate) fn table(
     rules: &[ActiveEgressRule],
     choice: &EgressSelection,
-    gateway: impl Fn(IpAddr, IpAddr, &Exit) -> EgressGateway,
+    gateway: impl Fn(IpAddr, IpAddr, &EgressSpec) -> EgressGateway,
 ) -> EgressTable {
     let paths = |container: IpAddr, indices: &[usize]| {
         let path = |rule: &ActiveEgressRule| {

@@ -19,10 +19,10 @@ use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, MirrorScope};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_services::edge::{AnnouncerStatus, DefinitionKey, EdgeCandidate, EdgePlacement, plan};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, EdgeRole, Exit, Purpose};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EdgeRole, EgressSpec};
 use overlay_wire::gossip::body::FEATURE_NAT;
-use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, Table as _, TimedEdgeDefinition};
+use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, PublishedTable as _, TimedEdgeDefinition};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -302,12 +302,13 @@ impl EdgeManager {
     ///
     /// A service whose definition is unreadable gets no public address here, because that would open its instances' own ports.
     fn active_definitions(&self, services: &CatalogueManager) -> Vec<(String, EdgeDefinition)> {
-        let is_unreadable =
-            |service: &str| services.definitions.unreadable.contains_key(&Key::new(Kind::SERVICE, service));
+        let is_unreadable = |service: &str| {
+            services.definitions.unreadable.contains_key(&DefinitionId::new(DefinitionKind::SERVICE, service))
+        };
 
         let mut versions: Vec<_> = self.definitions.versions.iter().collect();
         versions.retain(|(key, version)| {
-            version.timed.definition.is_some() && (key.kind == Kind::EGRESS || !is_unreadable(&key.name))
+            version.timed.definition.is_some() && (key.kind == DefinitionKind::EGRESS || !is_unreadable(&key.name))
         });
         versions.sort_by_key(|(_, version)| version.timed.at_ms);
         versions
@@ -440,7 +441,7 @@ impl EdgeManager {
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
-            let is_egress = desired.usable.get(address).is_some_and(|it| it.has(Purpose::Egress));
+            let is_egress = desired.usable.get(address).is_some_and(|it| it.has(EdgePurpose::Egress));
             if let Some(host) = placement.announcer.filter(|_| is_egress)
                 && gateways.insert(*address, (host, placement.term)) != Some((host, placement.term))
             {
@@ -492,7 +493,7 @@ impl EdgePlan {
             let desired = self.desired.usable.get(address).filter(|desired| desired.blocker.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
-            let is_surplus = is_announcer && placement.is_surplus && !desired.has(Purpose::Egress);
+            let is_surplus = is_announcer && placement.is_surplus && !desired.has(EdgePurpose::Egress);
             Some((*address, ElectionOrder { turn: byte(ahead), is_surplus }))
         };
         ElectionOrders { addresses: self.placements.iter().filter_map(order).collect(), reach: byte(reach) }
@@ -520,7 +521,7 @@ impl EdgePlan {
     /// The packet path's table. A container leaves here only once the kernel would give it the address.
     fn egress_table(&self, context: &StepContext<'_>) -> EgressTable {
         let in_kernel = &context.inputs.edge_rules;
-        let gateway = |container, address, exit: &Exit| {
+        let gateway = |container, address, exit: &EgressSpec| {
             if let Some(EdgeRole::Announcing { .. }) = self.roles.get(&address) {
                 return if in_kernel.translates(container, address, exit) {
                     EgressGateway::Here

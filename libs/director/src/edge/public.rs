@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_dataplane::OpenPort;
 use overlay_dataplane::service::{Backend, Frontend, FrontendClients, FrontendState, ServiceTable};
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget};
-use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, PublicAddresses, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::DesiredAddresses;
@@ -53,7 +53,7 @@ impl PublicPorts {
     pub(crate) fn add_proxy(&mut self, proxy: &PublicProxy, own: &[IpAddr], desired: &mut DesiredAddresses) {
         for address in &proxy.public.addresses {
             let (is_its, is_blocked) = (
-                desired.belongs_to(*address, Purpose::Public, &address_user(&proxy.name)),
+                desired.belongs_to(*address, EdgePurpose::Public, &address_user(&proxy.name)),
                 desired.blocked.contains(address),
             );
             if is_its && !is_blocked {
@@ -96,13 +96,13 @@ impl PublicPorts {
         let (mut taken, mut served) = (HashMap::<(SocketAddr, u8), &str>::new(), BTreeSet::new());
         let mut clashes = Vec::new();
         for (name, definition) in definitions {
-            let EdgeDefinition::Public(Public { addresses, traffic, .. }) = definition else { continue };
+            let EdgeDefinition::Public(PublicAddresses { addresses, traffic, .. }) = definition else { continue };
             next.external_ports.get_or_insert_default();
             let is_local = *traffic == TrafficPolicy::Local;
             let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
             for address in addresses {
                 let is_blocked = desired.blocked.contains(address);
-                let is_its = desired.belongs_to(*address, Purpose::Public, name);
+                let is_its = desired.belongs_to(*address, EdgePurpose::Public, name);
                 let Some(desired) = desired.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
@@ -130,7 +130,7 @@ impl PublicPorts {
                 }
                 let usable = || ports.iter().flat_map(|it| it.backends()).filter(|it| it.weight > 0 && !it.draining);
                 served.extend(usable().next().map(|_| *address));
-                desired.is_unserved = !served.contains(address) && !desired.has(Purpose::Egress);
+                desired.is_unserved = !served.contains(address) && !desired.has(EdgePurpose::Egress);
                 // A service without any instance must not take the address away from its other users.
                 let counts = desired.users.len() == 1 || usable().next().is_some();
                 if is_local && counts && !usable().any(serves) {

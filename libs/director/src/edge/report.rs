@@ -9,7 +9,7 @@ use overlay_control::api::{EdgeAddress, LocalEdgeRole, Problem};
 use overlay_routing::gossip::MemberView;
 use overlay_services::edge::{AnnouncerStatus, EdgePlacement};
 use overlay_wire::HostId;
-use overlay_wire::edge::Purpose;
+use overlay_wire::edge::EdgePurpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
 
 use super::EdgePlan;
@@ -101,7 +101,7 @@ fn own_part(desired: &DesiredAddress, outcome: Option<&ElectionOutcome>) -> (Loc
 /// Why nobody announces an address. `note` is about this host.
 fn unannounced_problem(address: IpAddr, desired: &DesiredAddress, placement: &EdgePlacement, note: &str) -> Problem {
     let hosts = &desired.hosts;
-    let effect = if desired.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
+    let effect = if desired.has(EdgePurpose::Egress) { ", so its containers do not reach the outside" } else { "" };
     let what = format!("no host announces {address}, {}{effect}", desired.describe());
     if let Some(mac) = placement.blocked_by {
         return Problem {

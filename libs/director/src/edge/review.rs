@@ -9,10 +9,10 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::MemberView;
 use overlay_services::Catalogue;
 use overlay_services::legacy_store::LegacyDefinition as _;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, MAX_ADDRESSES};
 use overlay_wire::gossip::body::FEATURE_SHARING;
-use overlay_wire::service::{Definition, PortProtocol};
+use overlay_wire::service::{PortProtocol, ServiceDefinition};
 use serde_json::Value;
 
 use super::desired::common_hosts;
@@ -42,7 +42,7 @@ type AddressUsers = BTreeMap<IpAddr, Vec<AddressUser>>;
 
 #[derive(Clone)]
 struct AddressUser {
-    purpose: Purpose,
+    purpose: EdgePurpose,
     name: String,
     role: AddressUse,
 }
@@ -106,13 +106,13 @@ impl EdgeReviewer<'_> {
         self.check_among(&self.users(), name, definition).map(drop)
     }
 
-    fn check_hosts(&self, key: &Key, definition: &EdgeDefinition, review: &mut ProposalReview) {
+    fn check_hosts(&self, key: &DefinitionId, definition: &EdgeDefinition, review: &mut ProposalReview) {
         let Proposal { current, source, now_ms, .. } = self.proposal;
         let is_member =
             |host: &String| *host == self.config.node.name || self.members.iter().any(|member| member.name == *host);
         // A host that has left the cluster must not block other changes.
         let is_listed = |host: &String| {
-            let keys = EdgeDefinition::KINDS.iter().map(|kind| Key::new(*kind, &key.name));
+            let keys = EdgeDefinition::KINDS.iter().map(|kind| DefinitionId::new(*kind, &key.name));
             keys.filter_map(|key| EdgeDefinition::in_force(current, &key, *now_ms))
                 .any(|known| known.hosts().contains(host))
         };
@@ -207,7 +207,7 @@ impl EdgeReviewer<'_> {
         if let Some(older) = self.members.iter().find(|member| member.lacks(FEATURE_SHARING)) {
             return Err(format!("{} runs a release that cannot share an address", older.name));
         }
-        if user.purpose == Purpose::Egress && other.purpose == Purpose::Egress {
+        if user.purpose == EdgePurpose::Egress && other.purpose == EdgePurpose::Egress {
             return Err("an address has one egress rule".to_owned());
         }
         Ok(hosts)
@@ -232,15 +232,15 @@ impl EdgeReviewer<'_> {
         }
         for kind in EdgeDefinition::KINDS {
             for (name, text) in self.proposal.outcome(*kind) {
-                if let Ok(definition) = EdgeDefinition::parse(&Key::new(*kind, name), text) {
+                if let Ok(definition) = EdgeDefinition::parse(&DefinitionId::new(*kind, name), text) {
                     insert(definition.addresses(), self.user(name, &definition));
                 }
             }
         }
-        for (name, text) in self.proposal.outcome(Kind::PROXY) {
+        for (name, text) in self.proposal.outcome(DefinitionKind::PROXY) {
             insert(
                 &proxy_addresses(text),
-                AddressUser { purpose: Purpose::Public, name: address_user(name), role: AddressUse::Proxy },
+                AddressUser { purpose: EdgePurpose::Public, name: address_user(name), role: AddressUse::Proxy },
             );
         }
         users
@@ -250,9 +250,9 @@ impl EdgeReviewer<'_> {
         let purpose = definition.purpose();
         let hosts = definition.hosts().to_vec();
         let role = match purpose {
-            Purpose::Public if is_proxy(name) => AddressUse::Proxy,
-            Purpose::Public => AddressUse::Definition { hosts, ports: self.ports(name) },
-            Purpose::Egress => AddressUse::Definition { hosts, ports: Vec::new() },
+            EdgePurpose::Public if is_proxy(name) => AddressUse::Proxy,
+            EdgePurpose::Public => AddressUse::Definition { hosts, ports: self.ports(name) },
+            EdgePurpose::Egress => AddressUse::Definition { hosts, ports: Vec::new() },
         };
         AddressUser { purpose, name: name.to_owned(), role }
     }
@@ -260,9 +260,9 @@ impl EdgeReviewer<'_> {
     /// Returns the ports of a service after the proposal.
     fn ports(&self, name: &str) -> Vec<(u16, PortProtocol)> {
         let Proposal { current, changes, now_ms, .. } = self.proposal;
-        let key = Key::new(Kind::SERVICE, name);
+        let key = DefinitionId::new(DefinitionKind::SERVICE, name);
         let text = changes.get(&key).map_or(current.text(&key, *now_ms), Option::as_deref);
-        let mut ports = text.and_then(|text| Definition::parse(&key, text).ok()).unwrap_or_default().ports;
+        let mut ports = text.and_then(|text| ServiceDefinition::parse(&key, text).ok()).unwrap_or_default().ports;
 
         if ports.is_empty()
             && let Some(service) = self.catalogue.services.get(name)
@@ -274,7 +274,7 @@ impl EdgeReviewer<'_> {
 }
 
 impl AddressUser {
-    fn id(&self) -> (Purpose, &str) {
+    fn id(&self) -> (EdgePurpose, &str) {
         (self.purpose, &self.name)
     }
 
@@ -318,26 +318,26 @@ fn too_many() -> ApiError {
 mod tests {
     use overlay_routing::definitions::{Definitions, ImportedVersion};
     use overlay_wire::HostId;
-    use overlay_wire::definition::{Author, Content};
-    use overlay_wire::edge::Public;
+    use overlay_wire::definition::{Content, VersionAuthor};
+    use overlay_wire::edge::PublicAddresses;
 
     use super::*;
 
-    fn public(name: &str, last: u8, hosts: &[&str]) -> (Key, Option<String>) {
+    fn public(name: &str, last: u8, hosts: &[&str]) -> (DefinitionId, Option<String>) {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let public = Public { addresses: vec![[192, 0, 2, last].into()], hosts, ..Public::default() };
-        (edge_key(Purpose::Public, name), Some(EdgeDefinition::Public(public).to_text()))
+        let public = PublicAddresses { addresses: vec![[192, 0, 2, last].into()], hosts, ..PublicAddresses::default() };
+        (edge_key(EdgePurpose::Public, name), Some(EdgeDefinition::Public(public).to_text()))
     }
 
-    fn service(name: &str, port: u16) -> (Key, Option<String>) {
-        (Key::new(Kind::SERVICE, name), Some(format!(r#"{{"ports":[{{"port":{port}}}]}}"#)))
+    fn service(name: &str, port: u16) -> (DefinitionId, Option<String>) {
+        (DefinitionId::new(DefinitionKind::SERVICE, name), Some(format!(r#"{{"ports":[{{"port":{port}}}]}}"#)))
     }
 
     /// Reviews changes to a cluster in which `a` and `b` have port 80, each at its own address.
-    fn review(source: ChangeSource, changes: &[(Key, Option<String>)]) -> ProposalReview {
+    fn review(source: ChangeSource, changes: &[(DefinitionId, Option<String>)]) -> ProposalReview {
         let mut current = Definitions::default();
         for (key, text) in [service("a", 80), service("b", 80), public("a", 1, &[]), public("b", 2, &[])] {
-            let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+            let author = VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() };
             current.import([ImportedVersion { key, rank: 1, content: Content { text, trial: None }, author }], 1);
         }
 
@@ -359,7 +359,7 @@ mod tests {
         let alone = review(ChangeSource::Command, &[public("a", 2, &[])]);
         assert_eq!(alone.faults[0].error.why, "192.0.2.2 is the public address of b, and both services have port 80");
 
-        for other in [public("b", 1, &[]), service("a", 81), (edge_key(Purpose::Public, "b"), None)] {
+        for other in [public("b", 1, &[]), service("a", 81), (edge_key(EdgePurpose::Public, "b"), None)] {
             assert_eq!(review(ChangeSource::Command, &[public("a", 2, &[]), other]).faults, []);
         }
     }
@@ -367,7 +367,7 @@ mod tests {
     #[test]
     fn one_address_for_a_proxy_and_a_service_is_refused() {
         for text in [r#"{"public":"192.0.2.3"}"#, r#"{"public":["192.0.2.3"]}"#] {
-            let proxy = (Key::new(Kind::PROXY, "edge"), Some(text.to_owned()));
+            let proxy = (DefinitionId::new(DefinitionKind::PROXY, "edge"), Some(text.to_owned()));
             let faults = review(ChangeSource::File, &[public("a", 3, &[]), proxy]).faults;
             assert!(faults[0].error.why.ends_with("a proxy cannot share an address"));
         }

@@ -8,8 +8,8 @@ use overlay_control::first_names;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::definitions::{DefinitionEdit, Definitions, TrialVerdict};
 use overlay_routing::policy::{PolicyTracker, read_rules, stored};
-use overlay_wire::definition::{Author, Key, Kind};
-use overlay_wire::device::Device;
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionAuthor};
+use overlay_wire::device::DeviceSpec;
 use overlay_wire::policy::{PolicySet, published_text};
 
 use super::cluster::{ClusterModel, ClusterVariant};
@@ -32,40 +32,53 @@ impl ReviewedChange {
     /// Whether it can open or close anything.
     #[must_use]
     pub fn concerns_entry_points(&self) -> bool {
-        let kinds = [Kind::POLICY, Kind::DEVICE, Kind::PUBLIC_ADDRESS, Kind::SERVICE, Kind::GRANT, Kind::NETWORK];
+        let kinds = [
+            DefinitionKind::POLICY,
+            DefinitionKind::DEVICE,
+            DefinitionKind::PUBLIC_ADDRESS,
+            DefinitionKind::SERVICE,
+            DefinitionKind::GRANT,
+            DefinitionKind::NETWORK,
+        ];
         matches!(self, Self::OwnPolicy(_)) || self.needs_planner() || self.changes(&kinds)
     }
 
     /// Whether its effect depends on the other hosts' ports and peers.
     #[must_use]
     pub fn needs_reports(&self) -> bool {
-        self.changes(&[Kind::POLICY])
+        self.changes(&[DefinitionKind::POLICY])
     }
 
     /// Whether it changes sites or their proxies.
     #[must_use]
     pub fn needs_planner(&self) -> bool {
-        self.changes(&[Kind::SITE, Kind::DELEGATION, Kind::PROXY, Kind::SETTINGS, Kind::KEPT_GUARDS])
+        self.changes(&[
+            DefinitionKind::SITE,
+            DefinitionKind::DELEGATION,
+            DefinitionKind::PROXY,
+            DefinitionKind::SETTINGS,
+            DefinitionKind::KEPT_GUARDS,
+        ])
     }
 
     /// The doubts about delegations that are new or changed. They open nothing until a container claims a name.
     #[must_use]
     pub fn later_doubts(&self, context: &ExposureContext) -> Vec<String> {
         let Ok(after) = definitions_after(context, self) else { return Vec::new() };
-        let is_changed = |key: &&Key| {
+        let is_changed = |key: &&DefinitionId| {
             let text = after.text(key, context.now_ms);
             text.is_some() && text != context.definitions.text(key, context.now_ms)
         };
 
-        let changed = self.keys().filter(|key| key.kind == Kind::DELEGATION).filter(is_changed);
+        let changed = self.keys().filter(|key| key.kind == DefinitionKind::DELEGATION).filter(is_changed);
         changed.map(|key| format!("containers can claim names under {} later", key.name)).collect()
     }
 
-    fn changes(&self, kinds: &[Kind]) -> bool {
+    fn changes(&self, kinds: &[DefinitionKind]) -> bool {
         self.keys().any(|key| kinds.contains(&key.kind))
     }
 
-    fn keys(&self) -> impl Iterator<Item = &Key> {
+    fn keys(&self) -> impl Iterator<Item = &DefinitionId> {
         let edits = if let Self::Edits(edits) = self { &edits[..] } else { &[] };
         let keeps_text = |edit: &&DefinitionEdit| {
             matches!(
@@ -114,7 +127,7 @@ pub fn assess(
         if has_new_policy {
             entry_points.extend(survey.host_port_entry_points());
         }
-        if has_new_policy || candidate.changes(&[Kind::DEVICE]) {
+        if has_new_policy || candidate.changes(&[DefinitionKind::DEVICE]) {
             entry_points.extend(survey.tunnel_entry_points());
         }
         entry_points.retain(|entry_point| entry_point.openness != Openness::Nobody);
@@ -141,7 +154,7 @@ pub fn assess(
 
 fn definitions_after(context: &ExposureContext, candidate: &ReviewedChange) -> Result<Definitions, String> {
     let ReviewedChange::Edits(edits) = candidate else { return Ok(context.definitions.clone()) };
-    let author = Author { host: context.host.id, name: context.host.config.node.name.clone() };
+    let author = VersionAuthor { host: context.host.id, name: context.host.config.node.name.clone() };
     context.definitions.after(edits.clone(), &author, context.now_ms).map_err(|error| error.to_string())
 }
 
@@ -153,7 +166,7 @@ fn policy_after(
     if let ReviewedChange::OwnPolicy(policy) = candidate {
         return Some(Arc::clone(policy));
     }
-    if !candidate.changes(&[Kind::POLICY]) {
+    if !candidate.changes(&[DefinitionKind::POLICY]) {
         return Some(Arc::clone(&context.policy));
     }
 
@@ -170,11 +183,11 @@ fn devices_after(
     definitions: &Definitions,
 ) -> Arc<KnownDevices> {
     let mut devices = Arc::clone(&context.host.view.devices);
-    for key in candidate.keys().filter(|key| key.kind == Kind::DEVICE) {
+    for key in candidate.keys().filter(|key| key.kind == DefinitionKind::DEVICE) {
         let by_name = &mut Arc::make_mut(&mut devices).by_name;
         by_name.remove(&key.name);
 
-        let Some(device) = Device::in_force(definitions, key, context.now_ms) else { continue };
+        let Some(device) = DeviceSpec::in_force(definitions, key, context.now_ms) else { continue };
         let state = if device.is_expired(context.now_ms) { DeviceState::Expired } else { DeviceState::Active };
         let is_here = device.host == context.host.id;
         by_name.insert(key.name.clone(), KnownDevice { device, host_name: None, is_here, state });
@@ -197,9 +210,9 @@ fn plans(
 /// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
 fn grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryPoint> {
     let is_in = |cluster: &ClusterModel<'_>, key| cluster.state.definitions.text(key, cluster.context.now_ms).is_some();
-    let granted = candidate.keys().filter(|key| key.kind == Kind::GRANT && is_in(survey.cluster, key));
+    let granted = candidate.keys().filter(|key| key.kind == DefinitionKind::GRANT && is_in(survey.cluster, key));
 
-    let entry_point = |key: &Key| EntryPoint {
+    let entry_point = |key: &DefinitionId| EntryPoint {
         openness: Openness::Restricted,
         kind: EntryPointKind::Network,
         name: key.name.clone(),
@@ -213,12 +226,14 @@ fn grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryP
 
 /// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.
 fn changed_networks(context: &ExposureContext, candidate: &ReviewedChange, definitions: &Definitions) -> Vec<String> {
-    let is_internal = |key: &Key| context.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
-    let stays_internal = |key: &Key| {
+    let is_internal =
+        |key: &DefinitionId| context.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
+    let stays_internal = |key: &DefinitionId| {
         let definition = definitions.text(key, context.now_ms).map(serde_json::from_str::<serde_json::Value>);
         definition.is_some_and(|parsed| parsed.is_ok_and(|options| options["internal"] == true))
     };
 
-    let keys = candidate.keys().filter(|key| key.kind == Kind::NETWORK && is_internal(key) && !stays_internal(key));
+    let keys =
+        candidate.keys().filter(|key| key.kind == DefinitionKind::NETWORK && is_internal(key) && !stays_internal(key));
     keys.map(|key| format!("the network {} may cease to be internal", key.name)).collect()
 }

@@ -9,9 +9,9 @@ use overlay_control::first_names;
 use overlay_dataplane::CompiledPolicy;
 use overlay_routing::networks::without;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Party, PolicyDirection, PolicyRule, Ports};
+use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyPeer, PolicyPorts, PolicyRule};
 use overlay_wire::packet::protocol::{self, ICMP, ICMPV6, SCTP, TCP, UDP};
-use overlay_wire::policy::{Protocol, Rule, Selector};
+use overlay_wire::policy::{FilterRule, RuleProtocol, Selector};
 
 /// The ranges that no client has its address from (RFC 6890). Keeping them apart makes the sample of "anybody" a public address.
 const UNROUTABLE: [&str; 7] =
@@ -97,7 +97,7 @@ pub(crate) fn prefix_of(selector: &Selector) -> Option<Prefix> {
 /// The address blocks in Kubernetes' network policies.
 pub(crate) fn pod_policy_blocks(policy: &CompiledPolicy) -> impl Iterator<Item = Prefix> {
     pod_policy_rules(policy).flat_map(|rule| &rule.parties).flat_map(|party| match party {
-        Party::Block { range, except } => [&[*range], &except[..]].concat(),
+        PolicyPeer::Block { range, except } => [&[*range], &except[..]].concat(),
         _ => Vec::new(),
     })
 }
@@ -179,15 +179,15 @@ impl TrafficCuts {
     pub(crate) fn of_pod_policy(policy: &CompiledPolicy) -> Self {
         let mut cuts = Self::default();
         for ports in pod_policy_rules(policy).flat_map(|rule| &rule.ports) {
-            if let Ports::Numbered { protocol, first, last } = ports {
+            if let PolicyPorts::Numbered { protocol, first, last } = ports {
                 cuts.add_ports(protocol.number(), *first, *last);
             }
         }
         cuts
     }
 
-    pub(crate) fn add_rule(&mut self, rule: &Rule) {
-        let Protocol::Number(number) = rule.protocol else { return };
+    pub(crate) fn add_rule(&mut self, rule: &FilterRule) {
+        let RuleProtocol::Number(number) = rule.protocol else { return };
         for range in &rule.ports {
             self.add_ports(number, range.first(), range.last());
         }

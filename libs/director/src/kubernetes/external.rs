@@ -7,7 +7,7 @@ use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget};
 use overlay_services::kubernetes::{FlowEligibility, PortTarget};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
+use overlay_wire::kubernetes::{ExternalAccess, KubernetesPort, ServiceProtocol};
 
 /// The state that a Service's external ports depend on, besides the tables.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,9 +39,9 @@ impl ThisNode<'_> {
 /// The external ports that lead to a port at a ClusterIP, each with the clients that may use it. None takes an address of the overlay or of a
 /// Service, or the port that carries the overlay.
 pub(super) fn external_ports<'a>(
-    external: &'a External,
+    external: &'a ExternalAccess,
     cluster_ip: IpAddr,
-    port: &Port,
+    port: &KubernetesPort,
     node: ThisNode<'_>,
     service_ranges: &[Prefix],
 ) -> Vec<(ExternalPort, Option<&'a [Prefix]>)> {

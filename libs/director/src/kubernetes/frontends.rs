@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_dataplane::service::{
-    Algorithm, Backend, Frontend, FrontendClients, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts,
-    UnlistedAction,
+    Backend, BalancingAlgorithm, Frontend, FrontendClients, FrontendOptions, FrontendState, MAX_BACKENDS,
+    ServiceCounts, UnlistedAction,
 };
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget, ExternalPorts};
 use overlay_services::kubernetes::{FlowEligibility, KubernetesTables, PortTarget};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
+use overlay_wire::kubernetes::{KubernetesPort, Service, ServiceProtocol, TrafficPolicy};
 
 use super::external::{self, ThisNode};
 
@@ -124,7 +124,7 @@ struct FrontendBuilder<'a> {
 impl FrontendBuilder<'_> {
     /// Adds the frontends and external ports of a port at a ClusterIP. `internalTrafficPolicy` is for clients inside that call the ClusterIP,
     /// and `externalTrafficPolicy` for clients outside. All others get any endpoint.
-    fn add_port(&mut self, vip: SocketAddr, port: &Port) {
+    fn add_port(&mut self, vip: SocketAddr, port: &KubernetesPort) {
         let (tables, node, service, key) = (self.tables, self.node, self.service, Arc::clone(&self.key));
         let targets = |policy| {
             let mut targets = tables.targets(&key, (vip.ip(), port), policy, |address| node.is_down(address));
@@ -163,7 +163,7 @@ impl FrontendBuilder<'_> {
         }
     }
 
-    fn add(&mut self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[PortTarget<'_>]) {
+    fn add(&mut self, vip: SocketAddr, port: &KubernetesPort, clients: FrontendClients, targets: &[PortTarget<'_>]) {
         self.insert(self.frontend(vip, port, clients, targets));
     }
 
@@ -173,7 +173,13 @@ impl FrontendBuilder<'_> {
         self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
     }
 
-    fn frontend(&self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[PortTarget<'_>]) -> Frontend {
+    fn frontend(
+        &self,
+        vip: SocketAddr,
+        port: &KubernetesPort,
+        clients: FrontendClients,
+        targets: &[PortTarget<'_>],
+    ) -> Frontend {
         let namespace = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
         let protocol = port.protocol.number();
         let before = self.before.get(&(vip, protocol, clients)).copied();
@@ -190,7 +196,7 @@ fn options(service: &Service, backends: usize) -> FrontendOptions {
     // after a restart of the daemon.
     let is_hashed = service.affinity_s.is_some() && backends <= MAX_BACKENDS;
     FrontendOptions {
-        algorithm: if is_hashed { Algorithm::SourceHash } else { Algorithm::Random },
+        algorithm: if is_hashed { BalancingAlgorithm::SourceHash } else { BalancingAlgorithm::Random },
         affinity: service.affinity_s.map(|seconds| Duration::from_secs(seconds.into())),
         max_backends: usize::MAX,
         // An endpoint can leave a Service and go on running: its labels or the selector have changed, or it moves to another slice.
@@ -215,7 +221,7 @@ fn backends(namespace: &str, targets: &[PortTarget<'_>], before: Option<&Fronten
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::{Cluster, Endpoint, EndpointSlice, EndpointState, External, TableChanges};
+    use overlay_wire::kubernetes::{ClusterInfo, Endpoint, EndpointSlice, EndpointState, ExternalAccess, TableChanges};
     use overlay_wire::packet::protocol;
 
     use super::*;
@@ -230,7 +236,7 @@ mod tests {
     impl Node {
         /// Gives `shop/web` the pods `web-N` with these numbers; whether the frontends are different.
         fn serve(&mut self, pods: impl IntoIterator<Item = u16>) -> bool {
-            let ports = [ServiceProtocol::Tcp, ServiceProtocol::Udp].map(|protocol| Port {
+            let ports = [ServiceProtocol::Tcp, ServiceProtocol::Udp].map(|protocol| KubernetesPort {
                 name: String::new(),
                 protocol,
                 port: 80,
@@ -285,8 +291,8 @@ mod tests {
     }
 
     /// The frontends of a Service at 10.96.0.7:80 with these endpoints, of which those below .10 are on this node, 10.42.1.0/24.
-    fn exposed(external: External, endpoints: &[&str]) -> KubernetesFrontends {
-        let ports = vec![Port { name: String::new(), protocol: ServiceProtocol::Tcp, port: 80 }];
+    fn exposed(external: ExternalAccess, endpoints: &[&str]) -> KubernetesFrontends {
+        let ports = vec![KubernetesPort { name: String::new(), protocol: ServiceProtocol::Tcp, port: 80 }];
         let endpoint = |address: &&str| Endpoint {
             address: address.parse().unwrap(),
             state: EndpointState::Ready,
@@ -307,7 +313,7 @@ mod tests {
         };
         let (mut tables, mut frontends) = (KubernetesTables::default(), KubernetesFrontends::default());
         let changed = tables.apply(TableChanges {
-            cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
+            cluster: Some(ClusterInfo { service_ranges: vec![prefix("10.96.0.0/12")], ..ClusterInfo::default() }),
             services: [("shop/web".to_owned(), Some(service))].into(),
             slices: [("shop/web-a".to_owned(), Some(slice))].into(),
             ..TableChanges::default()
@@ -332,8 +338,8 @@ mod tests {
         frontends.external_ports().entrances.values().map(|it| it.address.to_string()).collect()
     }
 
-    fn balanced(traffic: TrafficPolicy) -> External {
-        External { balancer_addresses: vec![[203, 0, 113, 1].into()], traffic, ..External::default() }
+    fn balanced(traffic: TrafficPolicy) -> ExternalAccess {
+        ExternalAccess { balancer_addresses: vec![[203, 0, 113, 1].into()], traffic, ..ExternalAccess::default() }
     }
 
     #[test]
@@ -364,7 +370,7 @@ mod tests {
 
         for traffic in [TrafficPolicy::Cluster, TrafficPolicy::Local] {
             for (range, admitted) in cases {
-                let external = External { balancer_sources: Some(vec![prefix(range)]), ..balanced(traffic) };
+                let external = ExternalAccess { balancer_sources: Some(vec![prefix(range)]), ..balanced(traffic) };
                 let frontends = exposed(external, &["10.42.2.15"]);
                 let frontend =
                     frontends.all().find(|it| it.clients == FrontendClients::InsideAtExternalAddress).unwrap();
@@ -376,7 +382,7 @@ mod tests {
     #[test]
     fn external_address_cannot_take_that_of_a_pod_or_another_service() {
         let addresses = ["10.42.2.9", "10.96.0.10", "127.0.0.1", "2001:db8::1"].map(|it| it.parse().unwrap()).into();
-        let frontends = exposed(External { addresses, ..External::default() }, &["10.42.1.5"]);
+        let frontends = exposed(ExternalAccess { addresses, ..ExternalAccess::default() }, &["10.42.1.5"]);
         assert_eq!((frontends.all().count(), led_to(&frontends)), (1, Vec::new()));
     }
 
@@ -389,7 +395,7 @@ mod tests {
 
     #[test]
     fn endpoints_on_a_member_that_is_down_get_new_flows_only_if_there_are_no_others() {
-        let chosen = |endpoints| exposed(External::default(), endpoints);
+        let chosen = |endpoints| exposed(ExternalAccess::default(), endpoints);
         assert_eq!(serving(&chosen(&["10.42.2.15", "10.42.3.15"]), FrontendClients::Inside).unwrap(), ["10.42.2.15"]);
         assert_eq!(serving(&chosen(&["10.42.3.15"]), FrontendClients::Inside).unwrap(), ["10.42.3.15"]);
     }

@@ -7,7 +7,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::DefinitionEdit;
 use overlay_routing::networks::{ClusterNetworks, NetworkClaim};
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Content, Key, Kind};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
 
@@ -41,7 +41,7 @@ impl NetworkReviewContext<'_> {
 #[must_use]
 pub fn review(proposal: &Proposal, context: &NetworkReviewContext<'_>) -> ProposalReview {
     let mut reviewer = NetworkReviewer { proposal, context, review: ProposalReview::default() };
-    for (key, text) in proposal.of_kind(Kind::NETWORK) {
+    for (key, text) in proposal.of_kind(DefinitionKind::NETWORK) {
         match text.map(serde_json::from_str) {
             Some(Ok(definition)) => reviewer.define(key, definition),
             Some(Err(error)) => {
@@ -109,7 +109,7 @@ struct NetworkReviewer<'a> {
 }
 
 impl NetworkReviewer<'_> {
-    fn define(&mut self, key: &Key, definition: NetworkDefinition) {
+    fn define(&mut self, key: &DefinitionId, definition: NetworkDefinition) {
         let Proposal { current, now_ms, .. } = self.proposal;
         let stored = current.current(key).and_then(|entry| options_of(entry, *now_ms));
         let active = self.context.networks.get(&key.name).map(|network| &network.options);
@@ -152,7 +152,7 @@ impl NetworkReviewer<'_> {
         self.review.edits.extend(edit);
     }
 
-    fn check_change(&mut self, key: &Key, active: &NetworkOptions, requested: &NetworkOptions) {
+    fn check_change(&mut self, key: &DefinitionId, active: &NetworkOptions, requested: &NetworkOptions) {
         if active.internal && !requested.internal {
             self.review.notes.push(match self.proposal.current.current(key) {
                 Some(_) => format!("this removes protection: {key} is no longer internal"),
@@ -175,7 +175,7 @@ impl NetworkReviewer<'_> {
         }
     }
 
-    fn remove(&mut self, key: &Key) {
+    fn remove(&mut self, key: &DefinitionId) {
         let Some(edit) = self.proposal.edit(key, None) else { return };
         self.review.edits.push(edit);
 
@@ -188,7 +188,7 @@ impl NetworkReviewer<'_> {
         let before = defined_networks(&self.proposal.current, self.proposal.now_ms);
         let mut count = before.len();
         let mut last_added = None;
-        for (key, text) in self.proposal.of_kind(Kind::NETWORK) {
+        for (key, text) in self.proposal.of_kind(DefinitionKind::NETWORK) {
             let exists = before.contains_key(&key.name);
             if exists && text.is_none() {
                 count -= 1;

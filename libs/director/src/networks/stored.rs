@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::NetworkDefinition;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::networks::DefinedNetwork;
-use overlay_wire::definition::{Content, Key, Kind};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions, NetworksBody};
 
 /// The most defined networks. Every rebuild of the routes goes through all of them.
@@ -42,7 +42,9 @@ impl StoredNetwork {
     /// Reads the state of a name at a time.
     #[must_use]
     pub fn read(current: &Definitions, name: &str, now_ms: u64) -> Self {
-        let Some(register) = current.register(&Key::new(Kind::NETWORK, name)) else { return Self::Undefined };
+        let Some(register) = current.register(&DefinitionId::new(DefinitionKind::NETWORK, name)) else {
+            return Self::Undefined;
+        };
         let entry = register.current();
         let version = entry.version();
 
@@ -96,7 +98,7 @@ impl StoredNetwork {
 #[must_use]
 pub fn defined_networks(current: &Definitions, now_ms: u64) -> BTreeMap<String, DefinedNetwork> {
     let mut defined = BTreeMap::new();
-    for name in current.of_kind(Kind::NETWORK).map(|entry| &entry.key().name) {
+    for name in current.of_kind(DefinitionKind::NETWORK).map(|entry| &entry.key().name) {
         if let StoredNetwork::Defined(network) = StoredNetwork::read(current, name, now_ms) {
             defined.insert(name.clone(), network);
         }
@@ -124,7 +126,7 @@ pub(super) fn options_of(entry: &DefinitionEntry, now_ms: u64) -> Option<Network
 }
 
 fn write(current: &Definitions, name: &str, text: Option<String>) -> DefinitionEdit {
-    let key = Key::new(Kind::NETWORK, name);
+    let key = DefinitionId::new(DefinitionKind::NETWORK, name);
     DefinitionEdit::Write {
         base: current.current(&key).map(|entry| entry.id()),
         key,

@@ -5,7 +5,7 @@ use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion}
 use overlay_routing::networks::{ClusterNetworks, NetworkAnnouncement};
 use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content, Key, Kind, Trial};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial, VersionAuthor};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 
 use super::stored::stored_text;
@@ -15,8 +15,8 @@ use crate::definitions::{Proposal, ProposalReview};
 const NOW_MS: u64 = 1_800_000_000_000;
 const CLOSED: &str = r#"{"mode":"routed","internal":true,"pool":[]}"#;
 
-fn key() -> Key {
-    Key::new(Kind::NETWORK, "web")
+fn key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::NETWORK, "web")
 }
 
 fn own() -> NetworkOptions {
@@ -39,7 +39,7 @@ fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = DefinitionE
     for edit in edits {
         let DefinitionEdit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
         let rank = current.current(&key).map_or(NOW_MS, |entry| entry.version().rank + 1);
-        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+        let author = VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() };
         current.import([ImportedVersion { key, rank, content, author }], NOW_MS);
     }
 }
@@ -75,7 +75,7 @@ fn pruned_or_lapsed_network_is_left_unless_it_was_made_again() {
 
     let mut tried = Definitions::default();
     let content =
-        Content { text: Some(stored_text(&own())), trial: Some(Trial { until_ms: NOW_MS + 2000, before: None }) };
+        Content { text: Some(stored_text(&own())), trial: Some(EntryTrial { until_ms: NOW_MS + 2000, before: None }) };
     commit(&mut tried, [DefinitionEdit::Write { key: key(), base: None, content }]);
 
     for current in [pruned, tried] {

@@ -283,20 +283,27 @@ fn add_pod_policy(
 #[cfg(test)]
 mod tests {
     use overlay_wire::kubernetes::policy::{
-        LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, PolicyTables, Ports, RuleAction, Tier,
+        KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyPeer, PolicyPorts, PolicyRule, PolicyTables,
+        PolicyTier, RuleAction,
     };
 
     use super::*;
 
     fn all_pods() -> PodSet {
-        PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() }
+        PodSet { namespaces: NamespaceSelector::Named("a".to_owned()), pods: LabelSelector::default() }
     }
 
-    fn allowing(party: Party) -> Arc<NetworkPolicySet> {
-        let (parties, ports) = (vec![party], vec![Ports::All]);
+    fn allowing(party: PolicyPeer) -> Arc<NetworkPolicySet> {
+        let (parties, ports) = (vec![party], vec![PolicyPorts::All]);
         let ingress = Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }]);
-        let policy =
-            Policy { tier: Tier::Namespace, subject: all_pods(), egress: None, ingress, audit: false, http: None };
+        let policy = KubernetesPolicy {
+            tier: PolicyTier::Namespace,
+            subject: all_pods(),
+            egress: None,
+            ingress,
+            audit: false,
+            http: None,
+        };
         let policies = [("a/b".to_owned(), Arc::new(policy))].into();
         Arc::new(NetworkPolicySet::compile(&PolicyTables { policies, ..PolicyTables::default() }))
     }
@@ -315,14 +322,14 @@ mod tests {
     fn remote_pods_move_the_revision_only_if_a_rule_selects_pods() {
         let after = |policies, remote| difference(Some(&inputs(&policies)), Some(&inputs(&policies)), remote);
         assert_eq!(after(Arc::default(), RemotePodChange::Changed), PodPolicyChange::Knowledge);
-        assert_eq!(after(allowing(Party::Anyone), RemotePodChange::Changed), PodPolicyChange::Knowledge);
-        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePodChange::Changed), PodPolicyChange::Decisions);
-        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePodChange::Same), PodPolicyChange::None);
+        assert_eq!(after(allowing(PolicyPeer::Anyone), RemotePodChange::Changed), PodPolicyChange::Knowledge);
+        assert_eq!(after(allowing(PolicyPeer::Pods(all_pods())), RemotePodChange::Changed), PodPolicyChange::Decisions);
+        assert_eq!(after(allowing(PolicyPeer::Pods(all_pods())), RemotePodChange::Same), PodPolicyChange::None);
     }
 
     #[test]
     fn own_changes_move_the_revision_unless_everything_passes_before_and_after() {
-        let (open, closed) = (inputs(&Arc::default()), inputs(&allowing(Party::Anyone)));
+        let (open, closed) = (inputs(&Arc::default()), inputs(&allowing(PolicyPeer::Anyone)));
         let mut waiting = inputs(&open.policies);
         waiting.own.awaited.push([10, 42, 1, 9].into());
         let between = |old, new| difference(old, new, RemotePodChange::Same);

@@ -4,7 +4,7 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::policy::{HISTORY, PolicyTracker, stored};
-use overlay_wire::membership::{PolicyDocument, PolicyMade, Rights};
+use overlay_wire::membership::{MemberRights, PolicyDocument, RevisionOrigin};
 
 use crate::ClockReading;
 
@@ -45,11 +45,11 @@ pub fn policy_edit(
     let draft = |made, rules, trial_secs| tracker.draft(made, rules, trial_secs, now.unix_ms.div_ceil(1000));
 
     let document = match change {
-        PolicyChange::Apply(text, secs) => draft(PolicyMade::Applied, Some(text), secs),
-        PolicyChange::Rollback(to, secs) => draft(PolicyMade::RolledBack(to), past_rules(&tracker, to)?, secs),
+        PolicyChange::Apply(text, secs) => draft(RevisionOrigin::Applied, Some(text), secs),
+        PolicyChange::Rollback(to, secs) => draft(RevisionOrigin::RolledBack(to), past_rules(&tracker, to)?, secs),
         PolicyChange::Confirm => {
             let of = tracker.newest().map_or(0, |newest| newest.revision);
-            draft(PolicyMade::Confirmed(of), rules_on_trial(&tracker)?, None)
+            draft(RevisionOrigin::Confirmed(of), rules_on_trial(&tracker)?, None)
         }
     };
     document_edit(&document, current)
@@ -59,7 +59,7 @@ pub fn policy_edit(
 #[must_use]
 pub fn no_policy_right(members: &[MemberView]) -> ApiError {
     let may_write =
-        |member: &&MemberView| member.standing == CertificateStatus::Full && member.authority.has(Rights::POLICY);
+        |member: &&MemberView| member.standing == CertificateStatus::Full && member.authority.has(MemberRights::POLICY);
     let writers: Vec<&str> = members.iter().filter(may_write).map(|member| &*member.name).collect();
     let next = if writers.is_empty() {
         "invite a host with `overlayctl invite --allow-policy` on an issuer, or import the authority's key here"

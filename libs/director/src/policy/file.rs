@@ -6,7 +6,7 @@ use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::policy::{PolicyTracker, stored};
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::membership::PolicyDocument;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, published_text, written_text};
 
@@ -37,7 +37,7 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
     let tracker = caught_up(tracker, &proposal.current, now);
     let mut review = ProposalReview::default();
 
-    for (key, text) in proposal.of_kind(Kind::POLICY) {
+    for (key, text) in proposal.of_kind(DefinitionKind::POLICY) {
         if *key != stored::key() {
             review.refuse(key, None, ApiError::new(Code::Invalid, UNCHANGED, "the policy has no name", "leave it out"));
             continue;
@@ -69,7 +69,7 @@ pub fn end_policy_trial(
     verdict: TrialVerdict,
     now: ClockReading,
 ) -> Result<Option<DefinitionEdit>, ApiError> {
-    Ok(end_trials(current, &[Kind::POLICY], verdict, now.unix_ms).into_iter().next())
+    Ok(end_trials(current, &[DefinitionKind::POLICY], verdict, now.unix_ms).into_iter().next())
 }
 
 fn change_to(

@@ -6,7 +6,7 @@ use overlay_control::api::ChangeSource;
 use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::HostId;
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 
 use super::{end_policy_trial, plain_policy, review_policy};
 use crate::ClockReading;
@@ -25,7 +25,7 @@ fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = DefinitionE
     for edit in edits {
         let DefinitionEdit::Write { key, content, .. } = edit else { panic!("{edit:?}") };
         let rank = current.current(&key).map_or(1, |entry| entry.version().rank + 1);
-        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+        let author = VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() };
         current.import([ImportedVersion { key, rank, content, author }], NOW_MS);
     }
 }

@@ -23,7 +23,7 @@ use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::peering::{KeyOwners, PlainNegotiation, PlainRules, UnderlayInfo};
 use overlay_routing::rib::Rib;
-use overlay_wire::device::{DEVICE_MTU, Device};
+use overlay_wire::device::{DEVICE_MTU, DeviceSpec};
 use overlay_wire::gossip::PlainStatus;
 use overlay_wire::gossip::body::{FEATURE_AES, FEATURE_UNFINISHED_UDP};
 use overlay_wire::relay::{HEADER_BYTES, StreamId};
@@ -254,7 +254,7 @@ impl RouteBuilder<'_> {
         self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
     }
 
-    fn device(&mut self, name: &str, device: &Device) {
+    fn device(&mut self, name: &str, device: &DeviceSpec) {
         // A member or a foreign peer may have the same name.
         let name = format!("device:{name}");
         let peer = self.host.peers().peer(&TunnelPeerKind::Device(device.public_key), &name, || self.host.random());

@@ -6,7 +6,7 @@ use overlay_dataplane::policy::CompiledShadow;
 use overlay_dataplane::{CompiledPolicy, ServedPorts};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::policy::stored;
-use overlay_wire::policy::{PolicySet, Rule};
+use overlay_wire::policy::{FilterRule, PolicySet};
 
 use crate::proxy_requirements::ExtendedPolicy;
 use crate::rules::PolicyNames;
@@ -29,7 +29,7 @@ impl ShadowFeed {
     pub(super) fn compile(
         &mut self,
         gossip: &Gossip,
-        proxy_rules: &[Rule],
+        proxy_rules: &[FilterRule],
         before: Option<&CompiledShadow>,
         services: &CatalogueManager,
         names: &PolicyNames<'_>,

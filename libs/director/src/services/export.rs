@@ -7,31 +7,35 @@ use std::collections::BTreeMap;
 use overlay_routing::definitions::Definitions;
 use overlay_services::catalogue::virtual_addresses;
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::service::Definition;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::service::ServiceDefinition;
 
 use overlay_definitions::stored::{StoredText as _, is_configured};
 
 struct ExportedService<'a> {
-    key: &'a Key,
-    definition: Definition,
+    key: &'a DefinitionId,
+    definition: ServiceDefinition,
     at_ms: u64,
     is_exported: bool,
 }
 
 /// Returns the services that come from a host's configuration, and so do not belong in the cluster's file.
-pub fn configured_services(store: &Definitions, now_ms: u64) -> impl Iterator<Item = &Key> {
-    let entries = store.of_kind(Kind::SERVICE);
+pub fn configured_services(store: &Definitions, now_ms: u64) -> impl Iterator<Item = &DefinitionId> {
+    let entries = store.of_kind(DefinitionKind::SERVICE);
     entries.filter(move |entry| entry.text_at(now_ms).is_some_and(is_configured)).map(|entry| entry.key())
 }
 
 /// Returns the other readable services, such that an empty cluster gives them the same addresses in `ranges`.
 #[must_use]
-pub fn exported_services(store: &Definitions, ranges: &[Prefix], now_ms: u64) -> BTreeMap<Key, Definition> {
+pub fn exported_services(
+    store: &Definitions,
+    ranges: &[Prefix],
+    now_ms: u64,
+) -> BTreeMap<DefinitionId, ServiceDefinition> {
     let mut services = Vec::new();
-    for entry in store.of_kind(Kind::SERVICE) {
+    for entry in store.of_kind(DefinitionKind::SERVICE) {
         let Some(text) = entry.text_at(now_ms) else { continue };
-        let Ok(definition) = Definition::parse(entry.key(), text) else { continue };
+        let Ok(definition) = ServiceDefinition::parse(entry.key(), text) else { continue };
         services.push(ExportedService {
             key: entry.key(),
             definition,
@@ -66,7 +70,7 @@ fn pin_addresses(services: &mut [ExportedService<'_>], ranges: &[Prefix]) {
         let rebuilt = addresses(services);
         for service in services.iter_mut().filter(|service| service.is_exported) {
             let name = service.key.name.as_str();
-            let pinned = Definition { vip: present[name].clone(), ..service.definition.clone() };
+            let pinned = ServiceDefinition { vip: present[name].clone(), ..service.definition.clone() };
             if rebuilt[name] != present[name] && pinned != service.definition && pinned.check().is_ok() {
                 service.definition = pinned;
                 has_pinned = true;

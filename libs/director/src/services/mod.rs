@@ -23,7 +23,7 @@ use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
-use overlay_wire::service::{Definition, Instance, LocalityMode};
+use overlay_wire::service::{Instance, LocalityMode, ServiceDefinition};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,7 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(crate) struct CatalogueManager {
     assembler: CatalogueAssembler,
-    pub(crate) definitions: ParsedDefinitions<Definition>,
+    pub(crate) definitions: ParsedDefinitions<ServiceDefinition>,
     mirror: ServiceMirror,
     pub(crate) watched: IndexedCatalogue,
     /// The ports at which programs of the host itself serve instances.

@@ -7,7 +7,7 @@ use overlay_dataplane::service::MAX_BACKENDS;
 use overlay_routing::gossip::{DEFINING_RIGHT, ungranted_name};
 use overlay_services::Catalogue;
 use overlay_services::catalogue::CatalogueService;
-use overlay_wire::service::{Definition, MAX_PORTS};
+use overlay_wire::service::{MAX_PORTS, ServiceDefinition};
 
 use crate::kubernetes::KubernetesManager;
 use crate::step_context::StepContext;
@@ -25,7 +25,7 @@ pub(super) fn find(context: &StepContext<'_>, kubernetes: &KubernetesManager, ca
 /// Services and instances of the file that this host's certificate does not allow. A service that is active as the file has it is no
 /// problem: a host that may define it says the same, as where all have one file.
 fn refused(services: &ServicesConfig, catalogue: &Catalogue, has_right: bool, granted: Option<&str>) -> Vec<Problem> {
-    let is_active = |name: &str, definition: &Definition| {
+    let is_active = |name: &str, definition: &ServiceDefinition| {
         let known = catalogue.services.get(name).filter(|service| service.author.is_some());
         known.is_some_and(|known| known.definition == *definition)
     };
@@ -97,7 +97,7 @@ mod tests {
     fn service_of_the_file_that_does_not_count_is_a_problem() {
         let address = "10.42.1.7".parse().expect("an address");
         let services = ServicesConfig {
-            definitions: BTreeMap::from([("web".to_owned(), Definition::default())]),
+            definitions: BTreeMap::from([("web".to_owned(), ServiceDefinition::default())]),
             instances: vec![Registration { id: "db1".to_owned(), ..Registration::new("db", address, 5432) }],
             ..ServicesConfig::default()
         };
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(codes(&nothing, false, Some("web*")), ["SERVICE_REFUSED", "INSTANCE_REFUSED"]);
         assert!(codes(&nothing, true, None).is_empty());
         // A host that may define it says the same.
-        let definition = Some(Definition::default());
+        let definition = Some(ServiceDefinition::default());
         let voice = HostPublication {
             name: "h1".into(),
             id: "1".into(),

@@ -8,8 +8,8 @@ use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
 use overlay_services::Catalogue;
 use overlay_services::catalogue::virtual_addresses;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::service::{Definition, ServiceMode, SpecError};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::service::{ServiceDefinition, ServiceMode, SpecError};
 
 use super::export::exported_services;
 use crate::definitions::{Proposal, ProposalReview};
@@ -33,7 +33,7 @@ pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: 
     }
 
     let mut changed = BTreeMap::new();
-    for (key, text) in proposal.of_kind(Kind::SERVICE) {
+    for (key, text) in proposal.of_kind(DefinitionKind::SERVICE) {
         match text.map(|text| parse_strictly(key, text)) {
             None => reviewer.remove(key),
             Some(Err(error)) => reviewer.review.refuse(key, Some(error.field), invalid(&error)),
@@ -51,14 +51,14 @@ struct ServiceReviewer<'a> {
     proposal: &'a Proposal,
     config: &'a ServicesConfig,
     /// The present services as a file has them; empty for a command.
-    exported: BTreeMap<Key, Definition>,
+    exported: BTreeMap<DefinitionId, ServiceDefinition>,
     /// The services that request each address afterwards; empty for a command, which may request an address that is taken.
     requesters: BTreeMap<IpAddr, BTreeSet<&'a str>>,
     review: ProposalReview,
 }
 
 impl ServiceReviewer<'_> {
-    fn remove(&mut self, key: &Key) {
+    fn remove(&mut self, key: &DefinitionId) {
         let Proposal { current, changes, now_ms, .. } = self.proposal;
         self.review.edits.extend(self.proposal.edit(key, None));
         if current.text(key, *now_ms).is_none() {
@@ -66,16 +66,16 @@ impl ServiceReviewer<'_> {
         }
         self.refuse_if_configured(key);
 
-        let public = Key::new(Kind::PUBLIC_ADDRESS, &key.name);
+        let public = DefinitionId::new(DefinitionKind::PUBLIC_ADDRESS, &key.name);
         if changes.get(&public).map_or(current.text(&public, *now_ms), Option::as_deref).is_some() {
             self.review.notes.push(format!("{public} stays, and opens the instances' own ports"));
         }
     }
 
     /// Checks a definition. Returns it if it differs from the active one.
-    fn define(&mut self, key: &Key, mut definition: Definition) -> Option<Definition> {
+    fn define(&mut self, key: &DefinitionId, mut definition: ServiceDefinition) -> Option<ServiceDefinition> {
         let Proposal { current, source, now_ms, .. } = self.proposal;
-        let known = Definition::in_force(current, key, *now_ms);
+        let known = ServiceDefinition::in_force(current, key, *now_ms);
         let is_as_exported = self.exported.get(key) == Some(&definition);
         if !is_as_exported {
             self.check_addresses(key, &mut definition, known.as_ref().map_or(&[], |known| &known.vip));
@@ -95,7 +95,7 @@ impl ServiceReviewer<'_> {
     }
 
     /// Checks the addresses that a definition requests. `before` has those of the definition in effect.
-    fn check_addresses(&mut self, key: &Key, definition: &mut Definition, before: &[IpAddr]) {
+    fn check_addresses(&mut self, key: &DefinitionId, definition: &mut ServiceDefinition, before: &[IpAddr]) {
         let is_inside = |address: &IpAddr| self.config.cidr.iter().any(|range| range.contains(*address));
         let other_requester = |address: &IpAddr| self.requesters.get(address)?.iter().find(|name| **name != key.name);
 
@@ -119,7 +119,7 @@ impl ServiceReviewer<'_> {
         }
     }
 
-    fn refuse_if_configured(&mut self, key: &Key) {
+    fn refuse_if_configured(&mut self, key: &DefinitionId) {
         if self.config.definitions.contains_key(&key.name) {
             let why = format!("service `{}` is set by the configuration file", key.name);
             let next = "change the file and run `overlayctl config reload`";
@@ -128,7 +128,7 @@ impl ServiceReviewer<'_> {
     }
 
     /// Makes the edits. A service that would lose its address by becoming the newest requests that address.
-    fn write(&mut self, mut changed: BTreeMap<&Key, Definition>, catalogue: &Catalogue) {
+    fn write(&mut self, mut changed: BTreeMap<&DefinitionId, ServiceDefinition>, catalogue: &Catalogue) {
         match self.proposal.source {
             ChangeSource::Command => {
                 for (key, definition) in &mut changed {
@@ -145,7 +145,7 @@ impl ServiceReviewer<'_> {
     }
 
     /// Has the services that would move request their present addresses. Returns whether there were any.
-    fn pin_moved(&self, changed: &mut BTreeMap<&Key, Definition>, catalogue: &Catalogue) -> bool {
+    fn pin_moved(&self, changed: &mut BTreeMap<&DefinitionId, ServiceDefinition>, catalogue: &Catalogue) -> bool {
         let present = catalogue.services.values().map(|service| {
             (&*service.name, &service.definition, service.author.as_ref().map_or(u64::MAX, |author| author.at_ms))
         });
@@ -159,7 +159,7 @@ impl ServiceReviewer<'_> {
             let would_move = !service.vips.is_empty() && service.vips != afterwards[&service.name];
             let is_given_away = service.vips.iter().any(|address| self.requesters.contains_key(address));
 
-            let pinned = Definition { vip: service.vips.clone(), ..definition.clone() };
+            let pinned = ServiceDefinition { vip: service.vips.clone(), ..definition.clone() };
             if would_move && !is_given_away && pinned.check().is_ok() {
                 *definition = pinned;
                 has_pinned = true;
@@ -170,15 +170,17 @@ impl ServiceReviewer<'_> {
 }
 
 /// Parses a proposed text, in which an unknown field is an error.
-fn parse_strictly(key: &Key, text: &str) -> Result<Definition, SpecError> {
-    serde_json::from_str::<Definition>(text).map_err(|error| malformed(&error))?;
-    Definition::parse(key, text)
+fn parse_strictly(key: &DefinitionId, text: &str) -> Result<ServiceDefinition, SpecError> {
+    serde_json::from_str::<ServiceDefinition>(text).map_err(|error| malformed(&error))?;
+    ServiceDefinition::parse(key, text)
 }
 
 fn requesters(proposal: &Proposal) -> BTreeMap<IpAddr, BTreeSet<&str>> {
     let mut requesters: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
-    for (name, text) in proposal.outcome(Kind::SERVICE) {
-        let Ok(definition) = Definition::parse(&Key::new(Kind::SERVICE, name), text) else { continue };
+    for (name, text) in proposal.outcome(DefinitionKind::SERVICE) {
+        let Ok(definition) = ServiceDefinition::parse(&DefinitionId::new(DefinitionKind::SERVICE, name), text) else {
+            continue;
+        };
         for address in definition.vip {
             requesters.entry(address).or_default().insert(name);
         }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_routes::backend_url::{BackendUrl, is_url};
 use overlay_routing::ownership::PrefixOwner;
-use overlay_wire::policy::Rule;
+use overlay_wire::policy::FilterRule;
 use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
@@ -102,7 +102,7 @@ impl BackendAccess {
     }
 
     /// The rules for the connections that begin or end on this host; those in use first if there are too many.
-    pub(super) fn rules(&self, proxies: &[PlannedProxy], host: &str) -> Vec<Rule> {
+    pub(super) fn rules(&self, proxies: &[PlannedProxy], host: &str) -> Vec<FilterRule> {
         let mut pairs: Vec<(bool, IpAddr, SocketAddr)> = Vec::new();
         for ((to, proxy), unused_ms) in &self.0 {
             let hosts = proxies.iter().filter(|it| it.name == *proxy).flat_map(|proxy| &proxy.hosts);
@@ -126,6 +126,6 @@ impl BackendAccess {
 }
 
 /// The rule that lets a proxy reach a port.
-pub(super) fn rule(from: IpAddr, to: SocketAddr) -> Option<Rule> {
+pub(super) fn rule(from: IpAddr, to: SocketAddr) -> Option<FilterRule> {
     format!("allow tcp/{} from {from} to {} name {RULE_NAME}", to.port(), to.ip()).parse().ok()
 }

@@ -12,8 +12,8 @@ use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::{ProxyDefinition, ValidationError};
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
-use overlay_wire::definition::{Content, Key, Kind};
-use overlay_wire::edge::Public;
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
+use overlay_wire::edge::PublicAddresses;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
@@ -80,14 +80,17 @@ pub fn verdict_notes(current: &Definitions, edits: &[DefinitionEdit], here: &Sit
 
 /// Returns the public addresses of the proxies that these edits write.
 #[must_use]
-pub fn public_addresses(edits: &[DefinitionEdit]) -> BTreeMap<Key, Public> {
+pub fn public_addresses(edits: &[DefinitionEdit]) -> BTreeMap<DefinitionId, PublicAddresses> {
     let mut found = BTreeMap::new();
     for (key, content) in written(edits) {
-        if key.kind == Kind::PROXY
+        if key.kind == DefinitionKind::PROXY
             && let Some(Ok(proxy)) = content.text.as_deref().map(ProxyDefinition::parse)
             && !proxy.public.is_empty()
         {
-            found.insert(key.clone(), Public { addresses: proxy.public, hosts: proxy.hosts, ..Public::default() });
+            found.insert(
+                key.clone(),
+                PublicAddresses { addresses: proxy.public, hosts: proxy.hosts, ..PublicAddresses::default() },
+            );
         }
     }
     found
@@ -104,14 +107,14 @@ struct SiteReviewer<'a> {
 }
 
 impl<'a> SiteReviewer<'a> {
-    fn write(&mut self, key: &Key, text: &str) {
+    fn write(&mut self, key: &DefinitionId, text: &str) {
         match self.text_to_store(key, text) {
             Ok(text) => self.review.edits.extend(self.proposal.edit(key, Some(text))),
             Err(fault) => self.refuse(key, &fault),
         }
     }
 
-    fn remove(&mut self, key: &Key) {
+    fn remove(&mut self, key: &DefinitionId) {
         if self.current_text(key).is_some() || self.proposal.source == ChangeSource::File {
             self.review.edits.extend(self.proposal.edit(key, None));
             return;
@@ -123,13 +126,13 @@ impl<'a> SiteReviewer<'a> {
         self.review.refuse(key, None, ApiError::new(Code::NotFound, what, why, next));
     }
 
-    fn text_to_store(&mut self, key: &Key, text: &str) -> Result<String, ValidationError> {
+    fn text_to_store(&mut self, key: &DefinitionId, text: &str) -> Result<String, ValidationError> {
         // An exported text passes even if a later release wrote it.
         if self.proposal.source == ChangeSource::File && self.proposal.current_text(key).as_deref() == Some(text) {
             return Ok(text.to_owned());
         }
 
-        let Key { kind, name } = key_named(key.kind, &key.name)?;
+        let DefinitionId { kind, name } = key_named(key.kind, &key.name)?;
         if name != key.name {
             return Err(ValidationError::new("", format!("write its name as {name}")));
         }
@@ -145,7 +148,7 @@ impl<'a> SiteReviewer<'a> {
         let mut table = site::table(text)?;
         let Proposal { current, now_ms, .. } = self.proposal;
         let inherited = meaning::inherit(current, key, &mut table, *now_ms);
-        if matches!(kind, Kind::SITE | Kind::SETTINGS)
+        if matches!(kind, DefinitionKind::SITE | DefinitionKind::SETTINGS)
             && !table.contains_key("hosts")
             && let Some(hosts) = self.implied_hosts(key, text)?
         {
@@ -161,7 +164,7 @@ impl<'a> SiteReviewer<'a> {
 
     /// An older proxy closes only the path whose label names a set that it cannot read, and would serve the name's other paths.
     fn check_proxies_know_lists(&self) -> Result<(), ValidationError> {
-        let proxies = self.proposal.outcome(Kind::PROXY).into_values().flat_map(ProxyDefinition::parse);
+        let proxies = self.proposal.outcome(DefinitionKind::PROXY).into_values().flat_map(ProxyDefinition::parse);
         let hosts: BTreeSet<String> = proxies.flat_map(|proxy| proxy.hosts).collect();
         let older = self.here.view.members.iter().filter(|member| lacks_lists(member) && hosts.contains(&member.name));
         let older = first_names(older.map(|member| &member.name));
@@ -182,7 +185,7 @@ impl<'a> SiteReviewer<'a> {
         }
 
         let known = before.map(HttpDefinition::sets).unwrap_or_default();
-        let defined = self.proposal.outcome(Kind::SETTINGS);
+        let defined = self.proposal.outcome(DefinitionKind::SETTINGS);
         match named.difference(&known).find(|set| !defined.contains_key(set.as_str())) {
             Some(set) => {
                 let why = format!("there is no set {set}; `overlayctl site settings list` shows them");
@@ -194,8 +197,8 @@ impl<'a> SiteReviewer<'a> {
 
     /// Returns the `hosts` for a site that names none. A command keeps those that it had, or takes those of a new site's
     /// instances. A file counts as it is.
-    fn implied_hosts(&mut self, key: &Key, text: &str) -> Result<Option<Value>, ValidationError> {
-        let Key { kind, name } = key;
+    fn implied_hosts(&mut self, key: &DefinitionId, text: &str) -> Result<Option<Value>, ValidationError> {
+        let DefinitionId { kind, name } = key;
         if self.proposal.source == ChangeSource::Command
             && let Some(Ok(mut before)) = self.current_text(key).map(site::table)
         {
@@ -203,7 +206,7 @@ impl<'a> SiteReviewer<'a> {
         }
 
         let targets = match *kind {
-            Kind::SETTINGS => SettingSet::parse(name, text)?.targets(),
+            DefinitionKind::SETTINGS => SettingSet::parse(name, text)?.targets(),
             _ => SiteOutline::parse(name, text)?.services(self.here),
         };
         let services = targets.iter().filter_map(|target| self.here.catalogue.services.get(target.service.as_str()));
@@ -225,8 +228,8 @@ impl<'a> SiteReviewer<'a> {
         Ok(Some(hosts.into()))
     }
 
-    fn check_hosts(&mut self, key: &Key, definition: &HttpDefinition, before: Option<&HttpDefinition>) {
-        let Key { kind, name } = key;
+    fn check_hosts(&mut self, key: &DefinitionId, definition: &HttpDefinition, before: Option<&HttpDefinition>) {
+        let DefinitionId { kind, name } = key;
         let known: BTreeSet<&String> = before.into_iter().flat_map(HttpDefinition::hosts).collect();
 
         for host in definition.hosts() {
@@ -247,18 +250,18 @@ impl<'a> SiteReviewer<'a> {
     }
 
     /// Thousands of sites may name the same host, so only the first gets a note.
-    fn note_unfit_host(&mut self, key: &Key, why: String) {
+    fn note_unfit_host(&mut self, key: &DefinitionId, why: String) {
         let note = format!("in the hosts of {key}, {why}");
         if self.noted.insert(why) {
             self.review.notes.push(note);
         }
     }
 
-    fn why_unfit(&self, kind: Kind, host: &str) -> Option<String> {
+    fn why_unfit(&self, kind: DefinitionKind, host: &str) -> Option<String> {
         match self.here.view.members.iter().find(|member| member.name == host) {
-            None if host == self.here.config.node.name || host == ALL_HOSTS && kind != Kind::PROXY => None,
+            None if host == self.here.config.node.name || host == ALL_HOSTS && kind != DefinitionKind::PROXY => None,
             None => Some(format!("no member is called {host}; `overlayctl peer list` shows them")),
-            Some(member) if kind == Kind::PROXY && member.lacks(FEATURE_DOCUMENTS) => {
+            Some(member) if kind == DefinitionKind::PROXY && member.lacks(FEATURE_DOCUMENTS) => {
                 Some(format!("{host} runs a release without the proxy; upgrade it first"))
             }
             Some(_) => None,
@@ -271,17 +274,17 @@ impl<'a> SiteReviewer<'a> {
         let takes_space = |content: &Content| content.text_at(now_ms).is_some() || content.trial_at(now_ms).is_some();
         let written = written(&self.review.edits);
         let Some((last, _)) = written.iter().rfind(|(_, content)| takes_space(content)) else { return };
-        let last = Key::clone(last);
+        let last = DefinitionId::clone(last);
 
         let current = overlay_definitions::http_entries(&self.proposal.current)
             .map(|entry| (entry.key(), &entry.version().content));
-        let mut all: BTreeMap<&Key, &Content> = current.filter(|(_, content)| takes_space(content)).collect();
+        let mut all: BTreeMap<&DefinitionId, &Content> = current.filter(|(_, content)| takes_space(content)).collect();
         let count_before = all.len();
         all.extend(written);
         all.retain(|_, content| takes_space(content));
 
         let has_older = self.here.view.members.iter().any(older::lacks_store);
-        let text_bytes = |key: &Key, content: &Content| {
+        let text_bytes = |key: &DefinitionId, content: &Content| {
             if has_older { older::sites::published_bytes(key, content) } else { content.bytes() }
         };
         let bytes: usize =
@@ -298,14 +301,14 @@ impl<'a> SiteReviewer<'a> {
 
     /// Looks for hosts that two proxies name. Such a host runs the first by name, so a cluster and its file can have them.
     fn check_shared_hosts(&mut self) {
-        let proxies = self.review.edits.iter().map(DefinitionEdit::key).filter(|key| key.kind == Kind::PROXY);
+        let proxies = self.review.edits.iter().map(DefinitionEdit::key).filter(|key| key.kind == DefinitionKind::PROXY);
         let changed: BTreeSet<String> = proxies.map(|key| key.name.clone()).collect();
         if changed.is_empty() {
             return;
         }
 
         let mut proxy_by_host = BTreeMap::new();
-        for (name, text) in self.proposal.outcome(Kind::PROXY) {
+        for (name, text) in self.proposal.outcome(DefinitionKind::PROXY) {
             let Ok(proxy) = ProxyDefinition::parse(text) else { continue };
             for host in proxy.hosts {
                 let first = *proxy_by_host.entry(host.clone()).or_insert(name);
@@ -317,7 +320,7 @@ impl<'a> SiteReviewer<'a> {
                 if changed.contains(name) && self.proposal.source == ChangeSource::Command {
                     let next = format!("choose other hosts, or change it with `overlayctl proxy set {first}`");
                     let error = ApiError::new(Code::Conflict, UNCHANGED, why, next);
-                    self.review.refuse(&Key::new(Kind::PROXY, name), Some("hosts"), error);
+                    self.review.refuse(&DefinitionId::new(DefinitionKind::PROXY, name), Some("hosts"), error);
                 } else if changed.contains(name) || changed.contains(first) {
                     self.review.notes.push(format!("warning: {why}, so {name} does not run there"));
                 }
@@ -325,17 +328,17 @@ impl<'a> SiteReviewer<'a> {
         }
     }
 
-    fn current_text(&self, key: &Key) -> Option<&'a str> {
+    fn current_text(&self, key: &DefinitionId) -> Option<&'a str> {
         self.proposal.current.text(key, self.proposal.now_ms)
     }
 
-    fn refuse(&mut self, key: &Key, fault: &ValidationError) {
+    fn refuse(&mut self, key: &DefinitionId, fault: &ValidationError) {
         let field = Some(fault.key.as_str()).filter(|field| !field.is_empty());
         self.review.refuse(key, field, refusal(key, fault));
     }
 }
 
-fn written(edits: &[DefinitionEdit]) -> BTreeMap<&Key, &Content> {
+fn written(edits: &[DefinitionEdit]) -> BTreeMap<&DefinitionId, &Content> {
     edits.iter().filter_map(|edit| Some((edit.key(), edit.content()?))).collect()
 }
 

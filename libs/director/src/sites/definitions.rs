@@ -20,7 +20,7 @@ use overlay_routes::site::SiteSettings;
 use overlay_routes::values::{Range, RuleTarget};
 use overlay_routes::{ProxyDefinition, Site, ValidationError, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::effective::{DefinitionTexts, MissingGuards};
 use super::{SiteContext, has_same_sites};
@@ -194,7 +194,7 @@ pub(super) struct SiteDefinitions {
     pub(super) composed: BTreeMap<String, Arc<SiteOutline>>,
     pub(super) lacking_guards: Vec<MissingGuards>,
     /// The definitions that cannot be read.
-    pub(super) faults: Vec<(Key, ValidationError)>,
+    pub(super) faults: Vec<(DefinitionId, ValidationError)>,
     /// The ends of the sites' trials.
     pub(super) trials: BTreeMap<String, u64>,
     /// The snapshot that they were read from.
@@ -212,8 +212,8 @@ impl SiteDefinitions {
         self.source = store.clone();
 
         for entry in http_entries(store) {
-            let Key { kind, name } = entry.key();
-            if let Some(end_ms) = entry.trial_end_ms(now_ms).filter(|_| *kind == Kind::SITE) {
+            let DefinitionId { kind, name } = entry.key();
+            if let Some(end_ms) = entry.trial_end_ms(now_ms).filter(|_| *kind == DefinitionKind::SITE) {
                 self.trials.insert(name.clone(), end_ms);
             }
 
@@ -222,22 +222,24 @@ impl SiteDefinitions {
             let is_same = |known: &SiteOutline| known.text == text;
             let read = match (*kind, key_named(*kind, name)) {
                 (_, Err(fault)) => Err(fault),
-                (Kind::SITE, _) => {
+                (DefinitionKind::SITE, _) => {
                     carry((&mut before.sites, &mut self.sites), name, is_same, || SiteOutline::parse(name, text))
                 }
-                (Kind::DELEGATION, _) => carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
-                    SiteOutline::parse_delegation(text)
-                }),
-                (Kind::SERVICE_RULES, _) => {
+                (DefinitionKind::DELEGATION, _) => {
+                    carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
+                        SiteOutline::parse_delegation(text)
+                    })
+                }
+                (DefinitionKind::SERVICE_RULES, _) => {
                     let (maps, parse) =
                         ((&mut before.mesh.services, &mut self.mesh.services), || ServiceOutline::parse(name, text));
                     carry(maps, name, |known| known.text == text, parse)
                 }
-                (Kind::SETTINGS, _) => {
+                (DefinitionKind::SETTINGS, _) => {
                     self.sets.insert(name.clone(), SettingSet::parse(name, text).map(Arc::new));
                     Ok(())
                 }
-                (Kind::MESH, _) => {
+                (DefinitionKind::MESH, _) => {
                     self.mesh.settings = before.mesh.settings.take();
                     mesh::settings(text).map(|_| self.mesh.settings = Some(text.to_owned()))
                 }
@@ -260,29 +262,30 @@ impl SiteDefinitions {
     }
 
     /// Puts a closed site in the place of a definition.
-    fn close(&mut self, kind: Kind, name: &str, text: &str) {
+    fn close(&mut self, kind: DefinitionKind, name: &str, text: &str) {
         if key_named(kind, name).is_err() {
             return;
         }
 
         let closed = closed::closed(text);
         match kind {
-            Kind::SITE => replace(&mut self.sites, name, SiteOutline::parse(name, &closed)),
-            Kind::DELEGATION => replace(&mut self.delegations, name, SiteOutline::parse_delegation(&closed)),
-            Kind::SERVICE_RULES => replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed)),
+            DefinitionKind::SITE => replace(&mut self.sites, name, SiteOutline::parse(name, &closed)),
+            DefinitionKind::DELEGATION => replace(&mut self.delegations, name, SiteOutline::parse_delegation(&closed)),
+            DefinitionKind::SERVICE_RULES => {
+                replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed))
+            }
             _ => {}
         }
     }
 
     /// The host names in definitions, each with the definitions that have it.
     pub(super) fn named_hosts(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let proxies = self
-            .proxies
-            .iter()
-            .flat_map(|(name, proxy)| [&proxy.1.hosts, &proxy.1.otlp_hosts].map(|hosts| (Kind::PROXY, name, hosts)));
+        let proxies = self.proxies.iter().flat_map(|(name, proxy)| {
+            [&proxy.1.hosts, &proxy.1.otlp_hosts].map(|hosts| (DefinitionKind::PROXY, name, hosts))
+        });
         let delegations =
-            self.delegations.iter().map(|(name, outline)| (Kind::DELEGATION, name, &outline.settings.hosts));
-        let sites = self.sites.iter().map(|(name, outline)| (Kind::SITE, name, &outline.settings.hosts));
+            self.delegations.iter().map(|(name, outline)| (DefinitionKind::DELEGATION, name, &outline.settings.hosts));
+        let sites = self.sites.iter().map(|(name, outline)| (DefinitionKind::SITE, name, &outline.settings.hosts));
 
         let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (kind, name, hosts) in proxies.chain(delegations).chain(sites) {
@@ -292,7 +295,10 @@ impl SiteDefinitions {
         }
         for (name, set) in &self.sets {
             for host in set.iter().flat_map(|set| set.hosts()) {
-                named.entry(host.clone()).or_default().insert(format!("the {} {name}", Kind::SETTINGS.noun()));
+                named
+                    .entry(host.clone())
+                    .or_default()
+                    .insert(format!("the {} {name}", DefinitionKind::SETTINGS.noun()));
             }
         }
         named

@@ -12,7 +12,7 @@ use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{EndClass, FlowTuple, PacketTables};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, RequestCheck};
+use overlay_wire::policy::{FilterAction, RequestCheck};
 
 use super::SiteContext;
 use super::proxies::PlannedProxy;
@@ -196,6 +196,6 @@ pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<FlowTuple> {
 
 /// The checks of a connection's requests, without a last one that allows the rest.
 fn limits(mut checks: Vec<RequestCheck>) -> Vec<RequestCheck> {
-    checks.pop_if(|check| check.requests.is_none() && check.action == Action::Allow);
+    checks.pop_if(|check| check.requests.is_none() && check.action == FilterAction::Allow);
     checks
 }

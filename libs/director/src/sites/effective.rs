@@ -8,7 +8,7 @@ use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::{BaseDefinition, ClosedReason, SettingSet, SettingSets, SiteRecipe, compose};
 use overlay_routes::mesh::ServiceRules;
 use overlay_routes::{ProxyDefinition, Site, guards, site};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 /// The most sites whose missing guards are worked out.
 const MAX_MISSING: usize = 10;
@@ -16,7 +16,7 @@ const MAX_MISSING: usize = 10;
 /// One state of the definitions.
 pub(super) struct DefinitionTexts<'a> {
     pub(super) proxies: Vec<(&'a str, ProxyDefinition)>,
-    pub(super) text_of: &'a dyn Fn(&Key) -> Option<&'a str>,
+    pub(super) text_of: &'a dyn Fn(&DefinitionId) -> Option<&'a str>,
 }
 
 /// A defined site that is more open than the delegation around it.
@@ -46,21 +46,25 @@ impl<'a> DefinitionTexts<'a> {
     /// Reads these proxies.
     pub(super) fn new(
         proxies: impl IntoIterator<Item = &'a str>,
-        text_of: &'a dyn Fn(&Key) -> Option<&'a str>,
+        text_of: &'a dyn Fn(&DefinitionId) -> Option<&'a str>,
     ) -> Self {
-        let parse = |name| Some((name, ProxyDefinition::parse(text_of(&Key::new(Kind::PROXY, name))?).ok()?));
+        let parse = |name| {
+            Some((name, ProxyDefinition::parse(text_of(&DefinitionId::new(DefinitionKind::PROXY, name))?).ok()?))
+        };
         Self { proxies: proxies.into_iter().filter_map(parse).collect(), text_of }
     }
 
     /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-    pub(super) fn in_charge(&self, key: &Key) -> Option<(Key, Result<Site, ClosedReason>)> {
+    pub(super) fn in_charge(&self, key: &DefinitionId) -> Option<(DefinitionId, Result<Site, ClosedReason>)> {
         let (name, text) = (&key.name, (self.text_of)(key));
         let site = match key.kind {
-            Kind::SERVICE_RULES => ServiceRules::parse(name, text.unwrap_or("{}")).ok()?.site,
-            Kind::SETTINGS => SettingSet::parse(name, text?).ok()?.into_site(),
-            Kind::SITE | Kind::DELEGATION => {
-                let other = if key.kind == Kind::SITE { Kind::DELEGATION } else { Kind::SITE };
-                let keys = covering(name).flat_map(|name| [Key::new(key.kind, &name), Key::new(other, name)]);
+            DefinitionKind::SERVICE_RULES => ServiceRules::parse(name, text.unwrap_or("{}")).ok()?.site,
+            DefinitionKind::SETTINGS => SettingSet::parse(name, text?).ok()?.into_site(),
+            DefinitionKind::SITE | DefinitionKind::DELEGATION => {
+                let other =
+                    if key.kind == DefinitionKind::SITE { DefinitionKind::DELEGATION } else { DefinitionKind::SITE };
+                let keys = covering(name)
+                    .flat_map(|name| [DefinitionId::new(key.kind, &name), DefinitionId::new(other, name)]);
                 let key = self.first_defined(keys)?;
                 return self.site(&key).map(|site| (key, site));
             }
@@ -70,10 +74,10 @@ impl<'a> DefinitionTexts<'a> {
     }
 
     /// Splits a site or a delegation, and adds the sets of its proxies.
-    pub(super) fn base(&self, key: &Key) -> Option<BaseDefinition> {
+    pub(super) fn base(&self, key: &DefinitionId) -> Option<BaseDefinition> {
         let text = (self.text_of)(key)?;
         let base = match key.kind {
-            Kind::DELEGATION => BaseDefinition::of_delegation(&site::claimed(text, "claimant", None).ok()?),
+            DefinitionKind::DELEGATION => BaseDefinition::of_delegation(&site::claimed(text, "claimant", None).ok()?),
             _ => BaseDefinition::of_site(text),
         };
         let proxies = self.proxies.iter().map(|(name, proxy)| (*name, proxy));
@@ -84,15 +88,16 @@ impl<'a> DefinitionTexts<'a> {
     pub(super) fn missing_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<MissingGuards> {
         let open = Site::parse("open", r#"{"to":"claimant"}"#).ok();
         let has_guards = |site: &Site| open.as_ref().is_some_and(|open| !guards::lost(site, open).is_empty());
-        let mut guarded: BTreeMap<Key, Option<Site>> = BTreeMap::new();
+        let mut guarded: BTreeMap<DefinitionId, Option<Site>> = BTreeMap::new();
 
         let compare = |name: &str| {
-            let around = self.first_defined(covering(name).map(|name| Key::new(Kind::DELEGATION, name)))?;
+            let around =
+                self.first_defined(covering(name).map(|name| DefinitionId::new(DefinitionKind::DELEGATION, name)))?;
             let delegation =
                 guarded.entry(around.clone()).or_insert_with(|| self.site(&around)?.ok().filter(has_guards));
             let delegation = delegation.as_ref()?;
 
-            let key = Key::new(Kind::SITE, name);
+            let key = DefinitionId::new(DefinitionKind::SITE, name);
             self.base(&key).filter(|base| !base.stands_alone)?;
             let site = self.site(&key)?.ok()?;
             let guards = guards::lost_against_clients(delegation, &site);
@@ -101,12 +106,12 @@ impl<'a> DefinitionTexts<'a> {
         sites.filter_map(compare).take(MAX_MISSING).collect()
     }
 
-    pub(super) fn first_defined(&self, mut keys: impl Iterator<Item = Key>) -> Option<Key> {
+    pub(super) fn first_defined(&self, mut keys: impl Iterator<Item = DefinitionId>) -> Option<DefinitionId> {
         keys.find(|key| (self.text_of)(key).is_some())
     }
 
-    fn site(&self, key: &Key) -> Option<Result<Site, ClosedReason>> {
-        let name = if key.kind == Kind::DELEGATION { "claimed" } else { &key.name };
+    fn site(&self, key: &DefinitionId) -> Option<Result<Site, ClosedReason>> {
+        let name = if key.kind == DefinitionKind::DELEGATION { "claimed" } else { &key.name };
         let base = self.base(key)?;
         if base.settings.is_empty() {
             return Site::parse(name, &base.text).ok().map(Ok);
@@ -114,7 +119,7 @@ impl<'a> DefinitionTexts<'a> {
 
         let mut sets = SettingSets::new();
         for set in &base.settings {
-            let text = (self.text_of)(&Key::new(Kind::SETTINGS, set));
+            let text = (self.text_of)(&DefinitionId::new(DefinitionKind::SETTINGS, set));
             sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
         }
 

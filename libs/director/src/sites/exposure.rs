@@ -11,7 +11,7 @@ use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::definitions::SiteDefinitions;
 use super::effective::DefinitionTexts;
@@ -126,26 +126,30 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
         }
     }
 
-    let before = |key: &Key| store.text(key, here.now_ms);
-    let after = |key: &Key| written.get(key).copied().unwrap_or_else(|| before(key));
+    let before = |key: &DefinitionId| store.text(key, here.now_ms);
+    let after = |key: &DefinitionId| written.get(key).copied().unwrap_or_else(|| before(key));
 
-    let names = |kind: Kind| -> BTreeSet<&str> {
+    let names = |kind: DefinitionKind| -> BTreeSet<&str> {
         let keys = store.of_kind(kind).map(|entry| entry.key()).chain(written.keys());
         keys.filter(|key| key.kind == kind).map(|key| key.name.as_str()).collect()
     };
-    let (old_texts, new_texts) =
-        (DefinitionTexts::new(names(Kind::PROXY), &before), DefinitionTexts::new(names(Kind::PROXY), &after));
+    let (old_texts, new_texts) = (
+        DefinitionTexts::new(names(DefinitionKind::PROXY), &before),
+        DefinitionTexts::new(names(DefinitionKind::PROXY), &after),
+    );
 
     let mut notes = Vec::new();
-    let lacked = old_texts.missing_guards(names(Kind::SITE).into_iter());
-    for lack in new_texts.missing_guards(names(Kind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack)) {
+    let lacked = old_texts.missing_guards(names(DefinitionKind::SITE).into_iter());
+    for lack in
+        new_texts.missing_guards(names(DefinitionKind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack))
+    {
         let Problem { what, next, .. } = lack.problem();
         notes.push(format!("warning: {what}; {next}"));
     }
 
     for key in written.keys() {
         let name = &key.name;
-        if key.kind == Kind::PROXY {
+        if key.kind == DefinitionKind::PROXY {
             let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
             let Some(new) = new else { continue };
             notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
@@ -211,7 +215,10 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
         }
         let is_kept = |host: &String| new.settings.hosts.iter().any(|kept| kept == host || kept == ALL_HOSTS);
         let dropped = first_names(old.settings.hosts.iter().filter(|host| !is_kept(host)));
-        if !dropped.is_empty() && old_key.kind == Kind::DELEGATION && new_key.kind == Kind::DELEGATION {
+        if !dropped.is_empty()
+            && old_key.kind == DefinitionKind::DELEGATION
+            && new_key.kind == DefinitionKind::DELEGATION
+        {
             notes.push(format!("warning: {dropped} may no longer serve {name}{cause}"));
         }
     }
@@ -220,28 +227,28 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
 
 /// Refuses the changes after which a defined site or a delegation would not go with its sets.
 pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
-    let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
-    let after = |key: &Key| match proposal.changes.get(key) {
+    let before = |key: &DefinitionId| proposal.current.text(key, proposal.now_ms);
+    let after = |key: &DefinitionId| match proposal.changes.get(key) {
         Some(text) => text.as_deref(),
         None => before(key),
     };
 
-    let mut proxies: BTreeSet<&str> = proposal.outcome(Kind::PROXY).into_keys().collect();
-    proxies.extend(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()));
+    let mut proxies: BTreeSet<&str> = proposal.outcome(DefinitionKind::PROXY).into_keys().collect();
+    proxies.extend(proposal.current.of_kind(DefinitionKind::PROXY).map(|entry| entry.key().name.as_str()));
     let (old_texts, new_texts) =
         (DefinitionTexts::new(proxies.clone(), &before), DefinitionTexts::new(proxies, &after));
     let with_sets = || new_texts.proxies.iter().filter(|(_, proxy)| !proxy.settings.is_empty());
 
-    for kind in [Kind::SITE, Kind::DELEGATION] {
+    for kind in [DefinitionKind::SITE, DefinitionKind::DELEGATION] {
         for (name, text) in proposal.outcome(kind) {
             if !text.contains(SETTINGS_KEY) && with_sets().next().is_none() {
                 continue;
             }
 
-            let key = Key::new(kind, name);
+            let key = DefinitionId::new(kind, name);
             let sets = new_texts.base(&key).unwrap_or_default().settings;
-            let sets = sets.into_iter().map(|set| Key::new(Kind::SETTINGS, set));
-            let proxies = with_sets().map(|(name, _)| Key::new(Kind::PROXY, *name));
+            let sets = sets.into_iter().map(|set| DefinitionId::new(DefinitionKind::SETTINGS, set));
+            let proxies = with_sets().map(|(name, _)| DefinitionId::new(DefinitionKind::PROXY, *name));
             let mut ingredients = [key.clone()].into_iter().chain(sets).chain(proxies);
             let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
             let Some((_, Err(closure))) = new_texts.in_charge(&key) else { continue };
@@ -259,16 +266,18 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
     }
 }
 
-fn sharing_warning(key: &Key, before: Option<&str>, after: Option<&str>) -> Option<String> {
+fn sharing_warning(key: &DefinitionId, before: Option<&str>, after: Option<&str>) -> Option<String> {
     let is_shared = |text: &str| BaseDefinition::of_delegation(text).is_ok_and(|base| base.is_shared);
     let name = &key.name;
     let is_hiding = |text| SettingSet::parse(name, text).is_ok_and(|set| set.into_site().settings.is_hidden());
     match (key.kind, before?, after) {
-        (Kind::SETTINGS, before, None) if is_hiding(before) => Some(format!(
+        (DefinitionKind::SETTINGS, before, None) if is_hiding(before) => Some(format!(
             "warning: paths that name the set {name} now refuse all requests, and the other paths of their names are no longer hidden"
         )),
-        (Kind::SETTINGS, _, None) => Some(format!("warning: sites that name the set {name} now refuse all requests")),
-        (Kind::DELEGATION, before, Some(after)) if is_shared(after) && !is_shared(before) => {
+        (DefinitionKind::SETTINGS, _, None) => {
+            Some(format!("warning: sites that name the set {name} now refuse all requests"))
+        }
+        (DefinitionKind::DELEGATION, before, Some(after)) if is_shared(after) && !is_shared(before) => {
             Some(format!("warning: with `share`, any container on its hosts can take a free path of {name}"))
         }
         _ => None,

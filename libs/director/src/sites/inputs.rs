@@ -12,7 +12,7 @@ use overlay_routing::gossip::{Gossip, MirrorScope};
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::gossip::sites::{Parts, Sites};
+use overlay_wire::gossip::sites::{EntryParts, SitesTable};
 
 use super::SiteContext;
 use super::lookups::NameLookups;
@@ -50,7 +50,7 @@ pub struct GossipInputs {
     pub(crate) older_authors: BTreeSet<HostId>,
     /// The members whose instances are in a document that is still arriving.
     pub(crate) sending_instances: BTreeSet<HostId>,
-    pub(crate) documents: Vec<(HostId, Parts)>,
+    pub(crate) documents: Vec<(HostId, EntryParts)>,
     /// The hosts that may write for the whole cluster.
     pub(crate) definers: BTreeSet<HostId>,
     pub(crate) revoked: BTreeSet<HostId>,
@@ -105,7 +105,7 @@ impl GossipInputs {
             mirror: gossip.mirror(),
             older_authors: hosts.clone().filter(|host| gossip.is_older_author(*host)).collect(),
             sending_instances: downloads.iter().map(|document| document.owner).collect(),
-            documents: unread.iter().map(|member| (*member, gossip.table_of::<Sites>(*member))).collect(),
+            documents: unread.iter().map(|member| (*member, gossip.table_of::<SitesTable>(*member))).collect(),
             definers: hosts.filter(|host| gossip.may_define_services(*host)).collect(),
             revoked: gossip.revoked().clone(),
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use overlay_control::first_names;
 use overlay_routes::names::is_below;
 use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
-use overlay_wire::definition::{Content, Key, Kind};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::service::claim::ClaimOptions;
 use serde::{Deserialize, Serialize};
 
@@ -101,7 +101,7 @@ impl KeptGuards {
                 first_names(guards.into_iter().map(KeptGuard::describe))
             )
         };
-        let key = Key::new(Kind::KEPT_GUARDS, pattern);
+        let key = DefinitionId::new(DefinitionKind::KEPT_GUARDS, pattern);
         let base = store.current(&key).map(|entry| entry.id());
         let edit = DefinitionEdit::Write { key, base, content: Content { text: None, trial: None } };
         ProposalReview { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
@@ -135,10 +135,10 @@ impl KeptGuard {
 
 /// The rank of the last `site forget` that covers a name.
 pub(super) fn forgotten_at(store: &Store, name: &str) -> u64 {
-    if store.of_kind(Kind::KEPT_GUARDS).next().is_none() {
+    if store.of_kind(DefinitionKind::KEPT_GUARDS).next().is_none() {
         return 0;
     }
-    let rank = |pattern| Some(store.current(&Key::new(Kind::KEPT_GUARDS, pattern))?.version().rank);
+    let rank = |pattern| Some(store.current(&DefinitionId::new(DefinitionKind::KEPT_GUARDS, pattern))?.version().rank);
     covering(name).filter_map(rank).max().unwrap_or(0)
 }
 

@@ -44,7 +44,7 @@ pub use overlay_routes::backend_url::url_passes;
 use overlay_routing::definitions::Definitions;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 pub use self::change::{public_addresses, review, review_verdict, verdict_notes};
 pub use self::claims::has_claims;
@@ -68,7 +68,7 @@ pub use crate::definitions::TrialVerdict;
 pub use crate::former_names::sites::*;
 
 /// The kinds of definition that belong to sites and the mesh.
-pub const KINDS: [Kind; 6] = Kind::HTTP;
+pub const KINDS: [DefinitionKind; 6] = DefinitionKind::HTTP;
 
 /// Whether two snapshots agree on these kinds. This is quick unless they differ.
 pub(crate) fn has_same_sites(store: &Definitions, other: &Definitions) -> bool {

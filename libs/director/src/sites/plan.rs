@@ -14,10 +14,10 @@ use overlay_routes::names::{HostNameMap, certificate_names, is_below};
 use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{AvailableSources, CertificateSource};
 use overlay_routes::values::RuleTarget;
-use overlay_wire::definition::Key;
-use overlay_wire::edge::Public;
-use overlay_wire::gossip::sites::Parts;
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::definition::DefinitionId;
+use overlay_wire::edge::PublicAddresses;
+use overlay_wire::gossip::sites::EntryParts;
+use overlay_wire::service::visitor::VisitorEntry;
 use overlay_wire::{HostId, Prefix};
 
 use super::backend_access::{self, BackendAccess, MAX_RULES};
@@ -54,7 +54,7 @@ pub struct SitesPlan {
     /// The risks in the definitions, which every host shows.
     pub warnings: Vec<Problem>,
     /// This host's document.
-    pub published: Parts,
+    pub published: EntryParts,
     /// The members with a proxy, which should get that document first.
     pub waiting: Vec<HostId>,
     /// When to plan again at the latest, in Unix milliseconds.
@@ -211,10 +211,10 @@ impl SitesPlan {
         self.facts.addresses = hosts().flat_map(|host| &host.presence.addresses).copied().collect();
         let public = proxies.iter().filter(|proxy| !proxy.definition.public.is_empty()).map(|proxy| PublicProxy {
             name: proxy.name.clone(),
-            public: Public {
+            public: PublicAddresses {
                 addresses: proxy.definition.public.clone(),
                 hosts: proxy.definition.hosts.clone(),
-                ..Public::default()
+                ..PublicAddresses::default()
             },
             // The proxy must not choose them, or it could lead the address to any port of its host.
             ports: Some(proxy.definition.ports)
@@ -422,7 +422,7 @@ impl SitesPlan {
     }
 
     /// The lists of the sites that have one, each with those of the site's pools that this host's proxy has.
-    pub(super) fn lists(&self) -> impl Iterator<Item = (&[Visitor], Vec<&Vec<PoolInstance>>)> {
+    pub(super) fn lists(&self) -> impl Iterator<Item = (&[VisitorEntry], Vec<&Vec<PoolInstance>>)> {
         self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()).map(|detail| {
             let pools =
                 detail.targets.iter().filter_map(|target| self.tables.pools.get(&pool_key(target, &detail.scope)));
@@ -435,7 +435,7 @@ impl SitesPlan {
         self.details.values().map(|detail| (&self.list.sites[detail.at], &*detail.outline))
     }
 
-    fn add_rules(&mut self, rules: Vec<overlay_wire::policy::Rule>) {
+    fn add_rules(&mut self, rules: Vec<overlay_wire::policy::FilterRule>) {
         if rules.len() == MAX_RULES {
             let what = "proxies may not reach all instances in other networks".to_owned();
             let why = format!("sites add at most {MAX_RULES} rules on a host");
@@ -485,7 +485,7 @@ impl SitesPlan {
         self.report(ProblemCode::SiteCertificate, what, why, next);
     }
 
-    fn report_invalid(&mut self, key: &Key, fault: &ValidationError) {
+    fn report_invalid(&mut self, key: &DefinitionId, fault: &ValidationError) {
         let what = format!("the newest definition of the {} {} is not active here", key.kind.noun(), key.name);
         let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
         self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);

@@ -8,8 +8,8 @@ use overlay_control::ApiError;
 use overlay_control::api::ProxyState;
 use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::HostId;
-use overlay_wire::definition::Author;
-use overlay_wire::gossip::sites::{self, Parts};
+use overlay_wire::definition::VersionAuthor;
+use overlay_wire::gossip::sites::{self, EntryParts};
 use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
@@ -89,7 +89,7 @@ pub struct PlannedSites {
 
 impl SavedSites {
     /// Takes the file's definitions, which an older release may have changed. `own` is this host.
-    pub fn take_imports(&mut self, own: &Author) -> Vec<ImportedVersion> {
+    pub fn take_imports(&mut self, own: &VersionAuthor) -> Vec<ImportedVersion> {
         self.definitions.drain(..).filter_map(|entry| entry.into_import(own)).collect()
     }
 }
@@ -109,7 +109,7 @@ impl SitePlanner {
     }
 
     /// Takes the document of a member.
-    pub fn handle_parts(&mut self, host: HostId, parts: &Parts) {
+    pub fn handle_parts(&mut self, host: HostId, parts: &EntryParts) {
         let mut document = sites::parse(parts);
         self.presences.handle_document(host, &mut document);
         self.importer.handle_entries(host, document);
@@ -244,7 +244,7 @@ impl SitePlanner {
         lookups: &NameLookups,
         gossip_inputs: &GossipInputs,
         here: &SiteContext<'_>,
-    ) -> Parts {
+    ) -> EntryParts {
         let mut document = older::mirrored(&gossip_inputs.definitions, gossip_inputs.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);

@@ -11,8 +11,8 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
-use overlay_wire::gossip::services::Timed;
-use overlay_wire::gossip::sites::{Entries, Subject, Version};
+use overlay_wire::gossip::services::TimedVersion;
+use overlay_wire::gossip::sites::{EntryVersion, SitesEntries, SitesEntryKind};
 use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
@@ -59,9 +59,9 @@ impl ProxyPresence {
         self
     }
 
-    pub(super) fn add_to(&self, document: &mut Entries) {
-        let definition = Some(Version { text: serde_json::to_string(self).ok(), trial: None });
-        document.insert((Subject::Presence, String::new()), Timed { at_ms: 0, definition });
+    pub(super) fn add_to(&self, document: &mut SitesEntries) {
+        let definition = Some(EntryVersion { text: serde_json::to_string(self).ok(), trial: None });
+        document.insert((SitesEntryKind::Presence, String::new()), TimedVersion { at_ms: 0, definition });
     }
 }
 
@@ -78,14 +78,14 @@ pub(super) struct ProxyPresences {
 
 impl ProxyPresences {
     /// Takes the presence out of a member's document.
-    pub(super) fn handle_document(&mut self, host: HostId, document: &mut Entries) {
+    pub(super) fn handle_document(&mut self, host: HostId, document: &mut SitesEntries) {
         // An empty document says nothing: it has not arrived yet, or an older release has withdrawn it at a restart.
         if document.is_empty() {
             self.published.remove(&host);
             return;
         }
 
-        let text = document.remove(&(Subject::Presence, String::new())).and_then(|timed| timed.definition?.text);
+        let text = document.remove(&(SitesEntryKind::Presence, String::new())).and_then(|timed| timed.definition?.text);
         let text = text.filter(|text| text.len() <= MAX_PRESENCE_BYTES).unwrap_or_default();
         self.published.insert(host, (text, OnceLock::new()));
     }

@@ -9,10 +9,10 @@ use overlay_routes::public_names::{is_public_name, ordered_name};
 use overlay_routes::site::{CertificateSource, SiteSettings};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
-use overlay_wire::policy::{Action, Rule, Selector};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::policy::{FilterAction, FilterRule, Selector};
+use overlay_wire::service::visitor::VisitorEntry;
 
 use super::SiteContext;
 use super::definitions::{SiteDefinitions, SiteOutline};
@@ -62,7 +62,8 @@ pub(super) fn warnings(
 fn shuts_out(settings: &SiteSettings, sources: &[Range], here: &SiteContext<'_>) -> bool {
     let is_outside = |range| !here.config.overlay.pool.iter().any(|pool| pool.overlaps(range));
     let has_only_outside_sources = !sources.is_empty() && sources.iter().all(|range| is_outside(&range.0));
-    let lists_outside = settings.visitors.iter().any(|it| matches!(it, Visitor::Range(range) if is_outside(range)));
+    let lists_outside =
+        settings.visitors.iter().any(|it| matches!(it, VisitorEntry::Range(range) if is_outside(range)));
     settings.private && (has_only_outside_sources || lists_outside)
 }
 
@@ -99,8 +100,8 @@ pub(super) fn site_notes(name: &str, site: &Site, here: &SiteContext<'_>) -> Vec
             .visitors
             .iter()
             .filter(|visitor| match visitor {
-                Visitor::Device(device) => !devices.contains_key(device),
-                Visitor::Network(network) => here.view.networks.prefixes(network).is_none(),
+                VisitorEntry::Device(device) => !devices.contains_key(device),
+                VisitorEntry::Network(network) => here.view.networks.prefixes(network).is_none(),
                 _ => false,
             })
             .map(ToString::to_string),
@@ -128,14 +129,16 @@ impl SitesPlan {
     /// The notes on a proposal that depend on the sites and keys in use.
     #[must_use]
     pub fn notes_on(&self, proposal: &Proposal) -> Vec<String> {
-        let after = |key: &Key| match proposal.changes.get(key) {
+        let after = |key: &DefinitionId| match proposal.changes.get(key) {
             Some(text) => text.as_deref(),
             None => proposal.current.text(key, proposal.now_ms),
         };
-        let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
-        let old =
-            DefinitionTexts::new(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()), &before);
-        let new = DefinitionTexts::new(proposal.outcome(Kind::PROXY).into_keys(), &after);
+        let before = |key: &DefinitionId| proposal.current.text(key, proposal.now_ms);
+        let old = DefinitionTexts::new(
+            proposal.current.of_kind(DefinitionKind::PROXY).map(|entry| entry.key().name.as_str()),
+            &before,
+        );
+        let new = DefinitionTexts::new(proposal.outcome(DefinitionKind::PROXY).into_keys(), &after);
 
         let mut notes = self.publication_notes(proposal, &old, &new);
         for proxy in self.list.proxies.iter().filter(|proxy| !proxy.authority_holders.is_empty()) {
@@ -159,7 +162,9 @@ impl SitesPlan {
         new: &DefinitionTexts<'_>,
     ) -> Vec<String> {
         let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &SiteSettings| -> BTreeSet<String> {
-            let keys = |pattern: &str| [Kind::SITE, Kind::DELEGATION].map(|kind| Key::new(kind, pattern));
+            let keys = |pattern: &str| {
+                [DefinitionKind::SITE, DefinitionKind::DELEGATION].map(|kind| DefinitionId::new(kind, pattern))
+            };
             let is_defined = |pattern: &str| texts.first_defined(keys(pattern).into_iter()).is_some();
             let serving = texts
                 .proxies
@@ -170,17 +175,26 @@ impl SitesPlan {
                 .filter_map(|(_, proxy)| ordered_name(name, settings, proxy, &self.tables.domain, is_defined))
                 .collect()
         };
-        let ordered_for = |texts: &DefinitionTexts<'_>, key: &Key| match texts.in_charge(key) {
+        let ordered_for = |texts: &DefinitionTexts<'_>, key: &DefinitionId| match texts.in_charge(key) {
             Some((own, Ok(site))) if own == *key => ordered(texts, &key.name, &site.settings),
             _ => BTreeSet::new(),
         };
 
-        let mut keys: BTreeSet<Key> =
-            proposal.changes.keys().filter(|key| matches!(key.kind, Kind::SITE | Kind::DELEGATION)).cloned().collect();
+        let mut keys: BTreeSet<DefinitionId> = proposal
+            .changes
+            .keys()
+            .filter(|key| matches!(key.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION))
+            .cloned()
+            .collect();
         let mut published: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-        if proposal.changes.keys().any(|key| matches!(key.kind, Kind::PROXY | Kind::SETTINGS)) {
-            keys.extend(self.list.delegations.keys().map(|name| Key::new(Kind::DELEGATION, name)));
-            keys.extend(proposal.outcome(Kind::SITE).into_keys().map(|name| Key::new(Kind::SITE, name)));
+        if proposal.changes.keys().any(|key| matches!(key.kind, DefinitionKind::PROXY | DefinitionKind::SETTINGS)) {
+            keys.extend(self.list.delegations.keys().map(|name| DefinitionId::new(DefinitionKind::DELEGATION, name)));
+            keys.extend(
+                proposal
+                    .outcome(DefinitionKind::SITE)
+                    .into_keys()
+                    .map(|name| DefinitionId::new(DefinitionKind::SITE, name)),
+            );
             // Labels may have hidden these.
             for (info, outline) in self
                 .settings()
@@ -222,7 +236,7 @@ impl SitesPlan {
 
     /// The warning about a policy that lets containers call a proxy, and so opens all its private sites to them.
     #[must_use]
-    pub fn opened_private_sites(&self, rules: &[Rule]) -> Option<Problem> {
+    pub fn opened_private_sites(&self, rules: &[FilterRule]) -> Option<Problem> {
         let is_proxy = |end: &Selector| matches!(end, Selector::Label { key, .. } if key == PROXY_LABEL);
         let has_proxy = |end: &Selector| match end {
             Selector::Network(name) => name == DEFAULT_NETWORK,
@@ -234,7 +248,7 @@ impl SitesPlan {
                 && matches!(rule.from, Selector::Network(_) | Selector::Label { .. } | Selector::Service(_));
             let has_port = rule.ports.is_empty()
                 || rule.ports.iter().any(|ports| SITE_PORTS.iter().any(|port| ports.contains(*port)));
-            rule.action == Action::Allow
+            rule.action == FilterAction::Allow
                 && is_from_containers
                 && has_proxy(&rule.to)
                 && has_port

@@ -16,11 +16,13 @@ use overlay_control::api::{ChangeSet, SiteDefinition};
 use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_routing::gossip::MirrorScope;
 use overlay_services::catalogue::{CAUSE_CHECK, HostPresence, HostPublication};
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 use overlay_wire::gossip::services::TimedDefinition;
-use overlay_wire::gossip::sites::{self, Subject};
+use overlay_wire::gossip::sites::{self, SitesEntryKind};
 use overlay_wire::service::claim::SITE_META;
-use overlay_wire::service::{CheckStatus, Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
+use overlay_wire::service::{
+    CheckStatus, HOSTS_META, Health, Instance, LocalityMode, LocalityPolicy, ServiceDefinition,
+};
 
 use super::*;
 use crate::definitions::{Proposal, ProposalReview};
@@ -66,14 +68,14 @@ pub(crate) fn commit(store: &mut Definitions, review: ProposalReview, now_ms: u6
     Ok(())
 }
 
-fn author() -> Author {
-    Author { host: OWN, name: "h1".to_owned() }
+fn author() -> VersionAuthor {
+    VersionAuthor { host: OWN, name: "h1".to_owned() }
 }
 
 impl Cluster {
     fn new() -> Self {
         let mut cluster = Self::default();
-        cluster.write(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#, None).unwrap();
+        cluster.write(SitesEntryKind::Proxy, "edge", r#"{"hosts":["h1"]}"#, None).unwrap();
         cluster
     }
 
@@ -144,7 +146,13 @@ impl Cluster {
         review(&proposal, &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms))
     }
 
-    fn write(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> Result<(), ApiError> {
+    fn write(
+        &mut self,
+        subject: SitesEntryKind,
+        name: &str,
+        text: &str,
+        trial_ms: Option<u64>,
+    ) -> Result<(), ApiError> {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
         let review = self.review(change_set(vec![change], trial_ms)?);
         commit(&mut self.store, review, self.now_ms)
@@ -205,11 +213,11 @@ impl Cluster {
 #[test]
 fn member_that_registers_an_instance_later_gets_no_requests() {
     let mut cluster = Cluster { instances: vec![("h2", "shop", None)], ..Cluster::new() };
-    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
-    cluster.write(Subject::Site, "later.test", r#"{"to":"later"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "later.test", r#"{"to":"later"}"#, None).unwrap();
     cluster.instances.extend([("h3", "shop", None), ("h3", "later", None), ("h1", "later", None)]);
     // Applying the same file again must not adopt it.
-    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop","compress":true}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "shop.test", r#"{"to":"shop","compress":true}"#, None).unwrap();
     assert_eq!([cluster.served("shop.test"), cluster.served("later.test")], ["shop h2", "later h1"]);
     assert_eq!(cluster.codes(), ["SITE_INSTANCE_IGNORED"; 2]);
 }
@@ -221,10 +229,10 @@ fn label_needs_a_delegation_for_its_host_and_never_beats_a_defined_site() {
         (cluster.served("a.apps.test"), cluster.codes()),
         (String::new(), vec!["SITE_CLAIM_REFUSED".to_owned()])
     );
-    cluster.write(Subject::Delegation, "*.apps.test", r#"{"hosts":["h1"]}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.apps.test", r#"{"hosts":["h1"]}"#, None).unwrap();
     cluster.instances.extend([("h3", "blog", Some("a.apps.test")), ("h1", "blog", None)]);
     assert_eq!(cluster.served("a.apps.test"), "blog h1");
-    cluster.write(Subject::Site, "a.apps.test", r#"{"to":"other"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "a.apps.test", r#"{"to":"other"}"#, None).unwrap();
     assert_eq!(cluster.served("a.apps.test"), "other");
 }
 
@@ -232,7 +240,7 @@ fn label_needs_a_delegation_for_its_host_and_never_beats_a_defined_site() {
 fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
     let (owner, competitor) = (("h1", "zebra", Some("a.apps.test")), ("h1", "ant", Some("a.apps.test")));
     let mut cluster = Cluster { instances: vec![owner], ..Cluster::new() };
-    cluster.write(Subject::Delegation, "*.apps.test", r#"{"hosts":"all"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.apps.test", r#"{"hosts":"all"}"#, None).unwrap();
     let steps = [
         (vec![owner], "zebra h1"),
         (vec![owner, competitor], "zebra h1"),
@@ -253,13 +261,13 @@ fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
 fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothing() {
     let mut cluster = Cluster::new();
     for (to, trial_ms) in [("a", None), ("b", Some(9000)), ("c", Some(5000))] {
-        cluster.write(Subject::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
+        cluster.write(SitesEntryKind::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
     }
     assert_eq!(cluster.served("s.test"), "c");
     cluster.now_ms = 5000;
     assert_eq!(cluster.served("s.test"), "a");
     assert_eq!(cluster.confirm(), 0);
-    cluster.write(Subject::Site, "s.test", r#"{"to":"d"}"#, Some(5000)).unwrap();
+    cluster.write(SitesEntryKind::Site, "s.test", r#"{"to":"d"}"#, Some(5000)).unwrap();
     assert_eq!(cluster.confirm(), 1);
     cluster.now_ms = 99_000;
     assert_eq!(cluster.served("s.test"), "d");
@@ -268,7 +276,7 @@ fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothin
 #[test]
 fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
     let mut cluster = Cluster::new();
-    cluster.write(Subject::Site, "s.test", r#"{"to":"a"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "s.test", r#"{"to":"a"}"#, None).unwrap();
     assert_eq!(cluster.served("s.test"), "a");
     for (host, text, expected) in
         [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "b"), (2, r#"{"to":"c"}"#, "c")]
@@ -276,7 +284,7 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
         let mut theirs = LegacySiteStore::default();
         cluster.now_ms += 10;
         theirs.write(
-            (Subject::Site, "s.test".into()),
+            (SitesEntryKind::Site, "s.test".into()),
             Some(overlay_wire::definition::Content { text: Some(text.into()), trial: None }),
             cluster.now_ms,
         );
@@ -294,10 +302,13 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
 #[test]
 fn host_runs_one_proxy_and_must_be_a_member() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.write(Subject::Proxy, "other", r#"{"hosts":["h1"]}"#, None).unwrap_err().code, "CONFLICT");
+    assert_eq!(
+        cluster.write(SitesEntryKind::Proxy, "other", r#"{"hosts":["h1"]}"#, None).unwrap_err().code,
+        "CONFLICT"
+    );
     assert!(
         cluster
-            .write(Subject::Proxy, "other", r#"{"hosts":["h9"]}"#, None)
+            .write(SitesEntryKind::Proxy, "other", r#"{"hosts":["h9"]}"#, None)
             .unwrap_err()
             .why
             .contains("no member is called h9")
@@ -307,7 +318,7 @@ fn host_runs_one_proxy_and_must_be_a_member() {
 /// A site whose service has one instance on each of these hosts.
 fn shop_on(hosts: &[&'static str]) -> Cluster {
     let mut cluster = Cluster { instances: hosts.iter().map(|host| (*host, "shop", None)).collect(), ..Cluster::new() };
-    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "shop.test", r#"{"to":"shop"}"#, None).unwrap();
     cluster
 }
 
@@ -316,7 +327,10 @@ fn weights(plan: &SitesPlan) -> Vec<u16> {
 }
 
 fn locality(mode: LocalityMode) -> BTreeMap<String, TimedDefinition> {
-    let definition = Definition { locality: Locality { mode, ..Locality::default() }, ..Definition::default() };
+    let definition = ServiceDefinition {
+        locality: LocalityPolicy { mode, ..LocalityPolicy::default() },
+        ..ServiceDefinition::default()
+    };
     [("shop".to_owned(), TimedDefinition { at_ms: 1, definition: Some(definition) })].into()
 }
 
@@ -338,7 +352,7 @@ fn instance_of_a_changed_site_is_followed_until_it_ends() {
     let mut cluster = shop_on(&["h2"]);
     assert!(ends(cluster.plan()).is_empty());
 
-    cluster.write(Subject::Site, "shop.test", r#"{"to":"other"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "shop.test", r#"{"to":"other"}"#, None).unwrap();
     assert_eq!(ends(cluster.plan()), [false]);
 
     cluster.instances.clear();
@@ -363,7 +377,7 @@ fn locality_gives_a_share_only_to_the_near_instance() {
 #[test]
 fn strict_locality_without_a_trusted_near_instance_is_served_with_a_note() {
     let mut cluster = shop_on(&["h2", "h1"]);
-    cluster.write(Subject::Site, "shop.test", r#"{"to":"shop","hosts":["h2"]}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "shop.test", r#"{"to":"shop","hosts":["h2"]}"#, None).unwrap();
     cluster.services = locality(LocalityMode::Strict);
 
     let plan = cluster.plan();

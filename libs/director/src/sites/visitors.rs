@@ -10,9 +10,9 @@ use overlay_dataplane::PacketTables;
 use overlay_routes::Site;
 use overlay_routes::site::SiteSettings;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::Labels;
-use overlay_wire::policy::{Action, Selector, project};
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::policy::{FilterAction, Selector, project};
+use overlay_wire::service::visitor::VisitorEntry;
 
 use super::devices::{self, DeviceClient};
 use crate::proxy_requirements::PUBLIC_PORTS;
@@ -22,7 +22,7 @@ use crate::{ClusterView, ListedName, ProxyRequirements};
 struct KnownVisitors<'a> {
     tables: &'a PacketTables,
     view: &'a ClusterView,
-    containers: Vec<(IpAddr, &'a Labels)>,
+    containers: Vec<(IpAddr, &'a LabelSet)>,
 }
 
 impl<'a> KnownVisitors<'a> {
@@ -34,17 +34,17 @@ impl<'a> KnownVisitors<'a> {
         Self { tables, view, containers: containers.map(|(address, labels)| (address, &**labels)).collect() }
     }
 
-    fn members(&self, visitor: &Visitor) -> BTreeSet<IpAddr> {
-        let containers = |is_member: &dyn Fn(IpAddr, &Labels) -> bool| {
+    fn members(&self, visitor: &VisitorEntry) -> BTreeSet<IpAddr> {
+        let containers = |is_member: &dyn Fn(IpAddr, &LabelSet) -> bool| {
             self.containers.iter().filter(|(address, labels)| is_member(*address, labels)).map(|it| it.0).collect()
         };
         match visitor {
-            Visitor::Range(range) => containers(&|address, _| range.contains(address)),
-            Visitor::Network(name) => {
+            VisitorEntry::Range(range) => containers(&|address, _| range.contains(address)),
+            VisitorEntry::Network(name) => {
                 let blocks = self.view.networks.prefixes(name).unwrap_or_default();
                 containers(&|address, _| blocks.iter().any(|block| block.contains(address)))
             }
-            Visitor::Project(name, service) => {
+            VisitorEntry::Project(name, service) => {
                 let Some(Selector::Label { key, value }) = project::selector(name, service.as_deref()) else {
                     return BTreeSet::new();
                 };
@@ -60,13 +60,13 @@ impl<'a> KnownVisitors<'a> {
 
 /// Builds the table of this host's proxy, which has these addresses.
 pub(super) fn table<'a>(
-    lists: impl Iterator<Item = (&'a [Visitor], Vec<&'a Vec<PoolInstance>>)>,
+    lists: impl Iterator<Item = (&'a [VisitorEntry], Vec<&'a Vec<PoolInstance>>)>,
     requirements: &ProxyRequirements,
     tables: &PacketTables,
     view: &ClusterView,
     proxy: &[IpAddr],
 ) -> Option<ListedClients> {
-    let mut instances: BTreeMap<&Visitor, BTreeSet<SocketAddr>> = BTreeMap::new();
+    let mut instances: BTreeMap<&VisitorEntry, BTreeSet<SocketAddr>> = BTreeMap::new();
     for (list, pools) in lists {
         for visitor in list {
             instances
@@ -81,7 +81,7 @@ pub(super) fn table<'a>(
 
     let population = KnownVisitors::new(tables, view, &requirements.addresses);
     let can_refuse =
-        tables.policy.rules().iter().any(|rule| rule.action != Action::Allow || rule.options.http.is_some());
+        tables.policy.rules().iter().any(|rule| rule.action != FilterAction::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
     for (visitor, instances) in instances {
         let members = population.members(visitor);
@@ -91,7 +91,7 @@ pub(super) fn table<'a>(
                 table.denied.entry(*member).or_default().insert(*instance);
             }
         }
-        if !matches!(visitor, Visitor::Range(_)) {
+        if !matches!(visitor, VisitorEntry::Range(_)) {
             table.members.insert(visitor.clone(), members);
         }
     }
@@ -109,7 +109,7 @@ pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &ClusterV
     let mut judged = BTreeSet::new();
     for visitor in &settings.visitors {
         let members = population.members(visitor);
-        if !matches!(visitor, Visitor::Range(_)) {
+        if !matches!(visitor, VisitorEntry::Range(_)) {
             site.listed.extend(&members);
         }
         judged.extend(members);
@@ -149,7 +149,7 @@ pub(crate) fn admits_client(
 
 /// Returns the addresses of a site that these proxies serve.
 pub(super) fn addresses(
-    visitors: &[Visitor],
+    visitors: &[VisitorEntry],
     proxies: &[String],
     list: &SiteList,
     requirements: &ProxyRequirements,
@@ -160,8 +160,8 @@ pub(super) fn addresses(
         hosts.filter(|host| host.state == ProxyRunState::Running).flat_map(|host| host.addresses.clone()).collect();
 
     let may_have_containers = visitors.iter().any(|visitor| match visitor {
-        Visitor::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
-        _ => matches!(visitor, Visitor::Network(_) | Visitor::Project(..)),
+        VisitorEntry::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
+        _ => matches!(visitor, VisitorEntry::Network(_) | VisitorEntry::Project(..)),
     });
     let listeners = requirements.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
     let public = requirements.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));

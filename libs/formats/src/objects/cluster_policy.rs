@@ -8,8 +8,8 @@ use serde::de::IgnoredAny;
 use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
 use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
-    Tier,
+    KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyDirection, PolicyPeer, PolicyPorts,
+    PolicyProtocol, PolicyRule, PolicyTier, RuleAction,
 };
 
 /// The longest domain name, without its final dot (RFC 1035, section 2.3.4).
@@ -100,8 +100,8 @@ impl ClusterPolicyObject {
                     fallback: PolicyFallback::OnlyDenies,
                 });
                 let rules = Some(vec![PolicyRule::denying_all(String::new())]);
-                Policy {
-                    tier: Tier::Admin(0),
+                KubernetesPolicy {
+                    tier: PolicyTier::Admin(0),
                     subject: all_pods(),
                     egress: rules.clone(),
                     ingress: rules,
@@ -111,20 +111,22 @@ impl ClusterPolicyObject {
             }
         };
         self.metadata.limit_requests(&mut policy, &mut flaws);
-        ReducedPolicy { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
+        ReducedPolicy { key: self.metadata.name.clone(), policy: KubernetesPolicy { audit, ..policy }, flaws }
     }
 }
 
 fn all_pods() -> PodSet {
-    PodSet { namespaces: Namespaces::Selected(LabelSelector::default()), pods: LabelSelector::default() }
+    PodSet { namespaces: NamespaceSelector::Selected(LabelSelector::default()), pods: LabelSelector::default() }
 }
 
 impl ClusterPolicySpec {
-    fn reduce(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> Policy {
+    fn reduce(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> KubernetesPolicy {
         let (tier, tier_fault) = match self.tier.as_str() {
-            "Admin" => (Tier::Admin(self.priority), None),
-            "Baseline" => (Tier::Baseline(self.priority), None),
-            other => (Tier::Admin(self.priority), Some(PolicyFault::invalid("value", other, "Admin or Baseline"))),
+            "Admin" => (PolicyTier::Admin(self.priority), None),
+            "Baseline" => (PolicyTier::Baseline(self.priority), None),
+            other => {
+                (PolicyTier::Admin(self.priority), Some(PolicyFault::invalid("value", other, "Admin or Baseline")))
+            }
         };
         let mut subject_fault = None;
         let subject = self.subject.as_ref().and_then(|peer| peer.get().ok()).filter(|peer| peer.fields() == 1);
@@ -151,7 +153,7 @@ impl ClusterPolicySpec {
             (!rules.is_empty()).then(|| reduced.collect())
         };
         let ingress = reduce(PolicyDirection::Ingress, items(&self.ingress));
-        Policy {
+        KubernetesPolicy {
             tier,
             subject,
             egress: reduce(PolicyDirection::Egress, items(&self.egress)),
@@ -185,7 +187,7 @@ impl ClusterPolicyRule {
         }
     }
 
-    fn parties(&self, direction: PolicyDirection, action: RuleAction) -> Result<Vec<Party>, PolicyFault> {
+    fn parties(&self, direction: PolicyDirection, action: RuleAction) -> Result<Vec<PolicyPeer>, PolicyFault> {
         let peers = if direction == PolicyDirection::Ingress { &self.from } else { &self.to };
         let mut parties = Vec::new();
         for peer in peers.as_ref().map(LenientValue::get).transpose()?.into_iter().flatten() {
@@ -194,22 +196,22 @@ impl ClusterPolicyRule {
         if parties.is_empty() {
             return Err(PolicyFault::Has("no peers"));
         }
-        if direction == PolicyDirection::Ingress && !parties.iter().all(|party| matches!(party, Party::Pods(_))) {
+        if direction == PolicyDirection::Ingress && !parties.iter().all(|party| matches!(party, PolicyPeer::Pods(_))) {
             return Err(PolicyFault::Has("a peer that only egress rules can have"));
         }
-        if action != RuleAction::Accept && parties.iter().any(|party| matches!(party, Party::Domain(_))) {
+        if action != RuleAction::Accept && parties.iter().any(|party| matches!(party, PolicyPeer::Domain(_))) {
             return Err(PolicyFault::Has("domainNames, which only the action Accept supports"));
         }
         Ok(parties)
     }
 
-    fn ports(&self) -> Result<Vec<Ports>, PolicyFault> {
+    fn ports(&self) -> Result<Vec<PolicyPorts>, PolicyFault> {
         if self.ports.is_some() {
             return Err(PolicyFault::Has("the field ports instead of protocols"));
         }
         match self.protocols.as_ref().map(LenientValue::get).transpose()? {
             Some(protocols) if !protocols.is_empty() => protocols.iter().map(ClusterPolicyProtocol::reduce).collect(),
-            _ => Ok(vec![Ports::All]),
+            _ => Ok(vec![PolicyPorts::All]),
         }
     }
 }
@@ -228,21 +230,21 @@ impl ClusterPolicyPeer {
             (None, Some(both)) => (both.namespace_selector.widen(fault), both.pod_selector.widen(fault)),
             (None, None) => return None,
         };
-        Some(PodSet { namespaces: Namespaces::Selected(namespaces), pods })
+        Some(PodSet { namespaces: NamespaceSelector::Selected(namespaces), pods })
     }
 
-    fn reduce(&self, parties: &mut Vec<Party>) -> Result<(), PolicyFault> {
+    fn reduce(&self, parties: &mut Vec<PolicyPeer>) -> Result<(), PolicyFault> {
         if self.fields() != 1 {
             return Err(PolicyFault::Has("a peer that does not set exactly one field"));
         }
         let mut fault = None;
-        parties.extend(self.pod_set(&mut fault).map(Party::Pods));
-        parties.extend(self.nodes.as_ref().map(|nodes| Party::Nodes(nodes.widen(&mut fault))));
+        parties.extend(self.pod_set(&mut fault).map(PolicyPeer::Pods));
+        parties.extend(self.nodes.as_ref().map(|nodes| PolicyPeer::Nodes(nodes.widen(&mut fault))));
         for text in items(&self.networks) {
-            parties.push(Party::Block { range: range(text)?, except: Vec::new() });
+            parties.push(PolicyPeer::Block { range: range(text)?, except: Vec::new() });
         }
         for text in items(&self.domain_names) {
-            parties.push(Party::Domain(domain(text)?));
+            parties.push(PolicyPeer::Domain(domain(text)?));
         }
         fault.map_or(Ok(()), Err)
     }
@@ -260,13 +262,13 @@ fn domain(text: &str) -> Result<String, PolicyFault> {
 }
 
 impl ClusterPolicyProtocol {
-    fn reduce(&self) -> Result<Ports, PolicyFault> {
+    fn reduce(&self) -> Result<PolicyPorts, PolicyFault> {
         let (protocol, transport) = match self {
             Self::Tcp(transport) => (PolicyProtocol::Tcp, transport),
             Self::Udp(transport) => (PolicyProtocol::Udp, transport),
             Self::Sctp(transport) => (PolicyProtocol::Sctp, transport),
             Self::DestinationNamedPort(name) if name.is_empty() => return Err(PolicyFault::Has("an empty port name")),
-            Self::DestinationNamedPort(name) => return Ok(Ports::Named { protocol: None, name: name.clone() }),
+            Self::DestinationNamedPort(name) => return Ok(PolicyPorts::Named { protocol: None, name: name.clone() }),
         };
         match transport.destination_port {
             None => Ok(all_ports(protocol)),

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
 use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
-    Tier,
+    KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyDirection, PolicyPeer, PolicyPorts,
+    PolicyProtocol, PolicyRule, PolicyTier, RuleAction,
 };
 
 /// A NetworkPolicy. The items of the API's lists have no `kind`, and this type does not ask for one.
@@ -72,9 +72,12 @@ impl NetworkPolicyObject {
     pub fn reduce(&self) -> ReducedPolicy {
         let namespace = self.metadata.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
         let mut flaws = Vec::new();
-        let mut policy = Policy {
-            tier: Tier::Namespace,
-            subject: PodSet { namespaces: Namespaces::Named(namespace.to_owned()), pods: LabelSelector::default() },
+        let mut policy = KubernetesPolicy {
+            tier: PolicyTier::Namespace,
+            subject: PodSet {
+                namespaces: NamespaceSelector::Named(namespace.to_owned()),
+                pods: LabelSelector::default(),
+            },
             egress: Some(Vec::new()),
             ingress: Some(Vec::new()),
             audit: self.metadata.is_audited(&mut flaws),
@@ -94,7 +97,7 @@ impl NetworkPolicyObject {
 }
 
 impl NetworkPolicySpec {
-    fn fill(&self, policy: &mut Policy, namespace: &str, diagnostics: &mut Vec<PolicyDiagnostic>) {
+    fn fill(&self, policy: &mut KubernetesPolicy, namespace: &str, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let mut subject_fault = None;
         policy.subject.pods = self.pod_selector.as_ref().map(|it| it.widen(&mut subject_fault)).unwrap_or_default();
         let types = items(&self.policy_types);
@@ -139,8 +142,8 @@ fn reduce_rule(
         Ok((peers, ports)) => {
             let mut report =
                 |fault| diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::EntryLeftOut });
-            let parties = reduce_list(peers, Party::Anyone, |peer| peer.reduce(namespace), &mut report);
-            (parties, reduce_list(ports, Ports::All, NetworkPolicyPort::reduce, &mut report))
+            let parties = reduce_list(peers, PolicyPeer::Anyone, |peer| peer.reduce(namespace), &mut report);
+            (parties, reduce_list(ports, PolicyPorts::All, NetworkPolicyPort::reduce, &mut report))
         }
         Err(fault) => {
             diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::MatchesNothing });
@@ -166,18 +169,18 @@ fn reduce_list<T, R>(
 }
 
 impl NetworkPolicyPeer {
-    fn reduce(&self, namespace: &str) -> Result<Party, PolicyFault> {
+    fn reduce(&self, namespace: &str) -> Result<PolicyPeer, PolicyFault> {
         match (&self.ip_block, &self.namespace_selector, &self.pod_selector) {
             (None, None, None) => Err(PolicyFault::Has("an empty peer")),
             (Some(IpBlock { cidr, except }), None, None) => {
                 let except = items(except).iter().map(|text| range(text)).collect::<Result<_, _>>()?;
-                Ok(Party::Block { range: range(cidr)?, except })
+                Ok(PolicyPeer::Block { range: range(cidr)?, except })
             }
             (Some(_), ..) => Err(PolicyFault::Has("a peer with both an ipBlock and a selector")),
-            (None, namespaces, pods) => Ok(Party::Pods(PodSet {
+            (None, namespaces, pods) => Ok(PolicyPeer::Pods(PodSet {
                 namespaces: match namespaces {
-                    Some(selector) => Namespaces::Selected(selector.reduce()?),
-                    None => Namespaces::Named(namespace.to_owned()),
+                    Some(selector) => NamespaceSelector::Selected(selector.reduce()?),
+                    None => NamespaceSelector::Named(namespace.to_owned()),
                 },
                 pods: pods.as_ref().map(RawSelector::reduce).transpose()?.unwrap_or_default(),
             })),
@@ -186,7 +189,7 @@ impl NetworkPolicyPeer {
 }
 
 impl NetworkPolicyPort {
-    fn reduce(&self) -> Result<Ports, PolicyFault> {
+    fn reduce(&self) -> Result<PolicyPorts, PolicyFault> {
         let protocol = match self.protocol.as_deref() {
             None | Some("TCP") => PolicyProtocol::Tcp,
             Some("UDP") => PolicyProtocol::Udp,
@@ -199,7 +202,9 @@ impl NetworkPolicyPort {
             (Some(NumberOrName::Name(name)), None) if !name.bytes().any(|byte| byte.is_ascii_lowercase()) => {
                 Err(PolicyFault::invalid("port name", name, "a number without quotes or a name with a letter"))
             }
-            (Some(NumberOrName::Name(name)), None) => Ok(Ports::Named { protocol: Some(protocol), name: name.clone() }),
+            (Some(NumberOrName::Name(name)), None) => {
+                Ok(PolicyPorts::Named { protocol: Some(protocol), name: name.clone() })
+            }
             (None, None) => Ok(all_ports(protocol)),
         }
     }

@@ -4,9 +4,10 @@
 //! carry unchecked requests, and a limited policy allows none of it.
 
 use overlay_wire::kubernetes::policy::{
-    HTTP_ANNOTATION, Policy, PolicyDirection, PolicyProtocol, Ports, RequestLimit, RuleAction, Tier,
+    HTTP_ANNOTATION, KubernetesPolicy, PolicyDirection, PolicyPorts, PolicyProtocol, PolicyTier, RequestLimit,
+    RuleAction,
 };
-use overlay_wire::policy::Requests;
+use overlay_wire::policy::RequestMatcher;
 
 use super::diagnostic::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyPart};
 
@@ -15,7 +16,7 @@ const MAX_LINES: usize = 64;
 const MAX_BYTES: usize = 8192;
 
 /// Parses the annotation's lines, and skips the blank ones.
-pub(super) fn lines(text: &str) -> Result<Vec<Requests>, PolicyFault> {
+pub(super) fn lines(text: &str) -> Result<Vec<RequestMatcher>, PolicyFault> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let parse = |line: &str| {
         line.parse()
@@ -30,7 +31,7 @@ pub(super) fn lines(text: &str) -> Result<Vec<Requests>, PolicyFault> {
 
 /// Gives a policy its limit, and takes from its ingress rules whatever the limit cannot cover.
 pub(super) fn limit(
-    policy: &mut Policy,
+    policy: &mut KubernetesPolicy,
     limit: Result<RequestLimit, PolicyFault>,
     diagnostics: &mut Vec<PolicyDiagnostic>,
 ) {
@@ -39,8 +40,11 @@ pub(super) fn limit(
         let fault = PolicyFault::Has("no ingress rules to limit");
         return diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::Unchecked });
     };
-    let limit =
-        if policy.tier == Tier::Namespace { limit } else { Err(PolicyFault::Has("a meaning only on a NetworkPolicy")) };
+    let limit = if policy.tier == PolicyTier::Namespace {
+        limit
+    } else {
+        Err(PolicyFault::Has("a meaning only on a NetworkPolicy"))
+    };
     let limit = match limit {
         Ok(limit) => limit,
         Err(fault) => {
@@ -66,10 +70,10 @@ pub(super) fn limit(
 }
 
 /// Whether these are particular TCP ports.
-fn is_declared(ports: &Ports) -> bool {
+fn is_declared(ports: &PolicyPorts) -> bool {
     match *ports {
-        Ports::All | Ports::Numbered { first: 0, .. } => false,
-        Ports::Numbered { protocol, .. } => protocol == PolicyProtocol::Tcp,
-        Ports::Named { protocol, .. } => protocol == Some(PolicyProtocol::Tcp),
+        PolicyPorts::All | PolicyPorts::Numbered { first: 0, .. } => false,
+        PolicyPorts::Numbered { protocol, .. } => protocol == PolicyProtocol::Tcp,
+        PolicyPorts::Named { protocol, .. } => protocol == Some(PolicyProtocol::Tcp),
     }
 }

@@ -8,7 +8,9 @@ use serde::de::IgnoredAny;
 
 use super::PolicyFault;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
+use overlay_wire::kubernetes::policy::{
+    LabelOperator, LabelRequirement, LabelSelector, ObjectLabels, PolicyPorts, PolicyProtocol,
+};
 
 /// A value that may be malformed without failing the object that contains it.
 #[derive(Debug, Clone, Deserialize)]
@@ -56,14 +58,14 @@ impl RawSelector {
 
     /// Drops invalid expressions, so the result selects at least what was meant. Equal selectors give equal results.
     pub(super) fn widen(&self, fault: &mut Option<PolicyFault>) -> LabelSelector {
-        let labels = self.match_labels.iter().flatten().map(|(key, value)| Requirement {
+        let labels = self.match_labels.iter().flatten().map(|(key, value)| LabelRequirement {
             key: key.clone(),
-            operator: Operator::In,
+            operator: LabelOperator::In,
             values: BTreeSet::from([value.clone()]),
         });
         let expressions = items(&self.match_expressions).iter();
         let expressions = expressions.filter_map(|it| it.reduce().map_err(|found| *fault = Some(found)).ok());
-        let mut all: Vec<Requirement> = labels.chain(expressions).collect();
+        let mut all: Vec<LabelRequirement> = labels.chain(expressions).collect();
         all.sort_unstable();
         all.dedup();
         all.shrink_to_fit();
@@ -72,20 +74,20 @@ impl RawSelector {
 }
 
 impl MatchExpression {
-    fn reduce(&self) -> Result<Requirement, PolicyFault> {
+    fn reduce(&self) -> Result<LabelRequirement, PolicyFault> {
         let values = self.values.clone().unwrap_or_default();
         let operator = match (self.operator.as_str(), values.is_empty()) {
-            ("In", false) => Operator::In,
-            ("NotIn", false) => Operator::NotIn,
-            ("Exists", true) => Operator::Exists,
-            ("DoesNotExist", true) => Operator::DoesNotExist,
+            ("In", false) => LabelOperator::In,
+            ("NotIn", false) => LabelOperator::NotIn,
+            ("Exists", true) => LabelOperator::Exists,
+            ("DoesNotExist", true) => LabelOperator::DoesNotExist,
             ("In" | "NotIn", true) => return Err(PolicyFault::Has("the operator In or NotIn without values")),
             ("Exists" | "DoesNotExist", false) => {
                 return Err(PolicyFault::Has("the operator Exists or DoesNotExist with values"));
             }
             (other, _) => return Err(PolicyFault::invalid("operator", other, "In, NotIn, Exists or DoesNotExist")),
         };
-        Ok(Requirement { key: self.key.clone(), operator, values })
+        Ok(LabelRequirement { key: self.key.clone(), operator, values })
     }
 }
 
@@ -100,11 +102,11 @@ pub(super) fn range(text: &str) -> Result<Prefix, PolicyFault> {
     parse().ok_or_else(|| PolicyFault::invalid("range", text, "one like 192.0.2.0/24"))
 }
 
-pub(super) fn all_ports(protocol: PolicyProtocol) -> Ports {
-    Ports::Numbered { protocol, first: 0, last: u16::MAX }
+pub(super) fn all_ports(protocol: PolicyProtocol) -> PolicyPorts {
+    PolicyPorts::Numbered { protocol, first: 0, last: u16::MAX }
 }
 
-pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Result<Ports, PolicyFault> {
+pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Result<PolicyPorts, PolicyFault> {
     let port = |number: i64| {
         let port = u16::try_from(number).ok().filter(|port| *port != 0);
         port.ok_or_else(|| PolicyFault::invalid("port", &number.to_string(), "one from 1 to 65535"))
@@ -113,5 +115,5 @@ pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Res
     if first > last {
         return Err(PolicyFault::Has("a range of ports that ends before it starts"));
     }
-    Ok(Ports::Numbered { protocol, first, last })
+    Ok(PolicyPorts::Numbered { protocol, first, last })
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use overlay_wire::HostId;
-use overlay_wire::lanes::{DataHeader, HEADER_BYTES, Share, SourcePort, TAG_BYTES};
+use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyShare, SourcePort, TAG_BYTES};
 use overlay_wire::replay::ReplayWindow;
 use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -58,7 +58,7 @@ pub(super) struct KeySchedule<'a> {
     /// The sender, then the receiver.
     pub(super) ends: [&'a AesParty; 2],
     /// Their shares, in the same order.
-    pub(super) shares: [&'a Share; 2],
+    pub(super) shares: [&'a KeyShare; 2],
     pub(super) index: u32,
     pub(super) lanes: u8,
 }
@@ -246,14 +246,14 @@ impl fmt::Debug for OpeningKeys {
 }
 
 /// A fresh share.
-pub(super) fn random_share(rng: &mut impl rand_core::RngCore) -> Share {
-    let mut share = Share([0; 32]);
+pub(super) fn random_share(rng: &mut impl rand_core::RngCore) -> KeyShare {
+    let mut share = KeyShare([0; 32]);
     rng.fill_bytes(&mut share.0);
     share
 }
 
 /// A share that is kept for a while, and wiped afterwards.
-pub(super) struct KeptShare(pub(super) Share);
+pub(super) struct KeptShare(pub(super) KeyShare);
 
 impl Drop for KeptShare {
     fn drop(&mut self) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::bucket::{Rate, TokenBucket};
-use overlay_wire::lanes::{DataHeader, KeyMessage, MAX_LANES, Share};
+use overlay_wire::lanes::{DataHeader, KeyMessage, KeyShare, MAX_LANES};
 use rand_core::RngCore;
 
 use super::keys::{AesParties, KeptShare, KeySchedule, OpeningKeys, random_share};
@@ -49,7 +49,7 @@ impl AesReceiver {
     pub(super) fn handle_offer(
         &mut self,
         parties: &AesParties,
-        (offered, lanes): (Share, u8),
+        (offered, lanes): (KeyShare, u8),
         (now, session_ends): (Instant, Instant),
         rng: &mut impl RngCore,
     ) {

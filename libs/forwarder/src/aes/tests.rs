@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, Share, SourcePort, TAG_BYTES};
+use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, KeyShare, SourcePort, TAG_BYTES};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
@@ -148,7 +148,7 @@ fn sealed_by(schedule: KeySchedule<'_>) -> Vec<String> {
 }
 
 fn schedule() -> KeySchedule<'static> {
-    let (ends, shares) = ([&PARTIES[0], &PARTIES[1]], [&Share([6; 32]), &Share([7; 32])]);
+    let (ends, shares) = ([&PARTIES[0], &PARTIES[1]], [&KeyShare([6; 32]), &KeyShare([7; 32])]);
     KeySchedule { cluster: &[1; 32], ends, shares, index: 0x0a0b_0c01, lanes: 2 }
 }
 
@@ -164,7 +164,7 @@ fn key_schedule_gives_the_vectors_of_the_manual() {
 #[test]
 fn every_input_of_the_schedule_changes_the_key() {
     let others = [AesParty { id: HostId([9; 16]), ..PARTIES[0] }, AesParty { key: [9; 32], ..PARTIES[0] }];
-    let ([a, b], [x, y], z) = (schedule().ends, schedule().shares, &Share([9; 32]));
+    let ([a, b], [x, y], z) = (schedule().ends, schedule().shares, &KeyShare([9; 32]));
     let mut changed = vec![schedule(), KeySchedule { cluster: &[9; 32], ..schedule() }];
     changed.extend([KeySchedule { index: 1, ..schedule() }, KeySchedule { lanes: 3, ..schedule() }]);
     changed.extend([[y, x], [z, y], [x, z]].map(|shares| KeySchedule { shares, ..schedule() }));
@@ -321,7 +321,7 @@ fn keys_in_use_rest_while_their_checks_are_lost() {
 fn flood_of_offers_is_limited_and_does_not_evict_the_keys_in_use() {
     let mut pair = Pair::agreed();
     let first = pair.carries();
-    (0..100).for_each(|number| pair.deliver(1, KeyMessage::Offer { share: Share([number; 32]), lanes: 32 }));
+    (0..100).for_each(|number| pair.deliver(1, KeyMessage::Offer { share: KeyShare([number; 32]), lanes: 32 }));
     let answers = std::iter::from_fn(|| pair.ends[1].poll_transmit(pair.now, &mut pair.rng)).count();
     assert_eq!((answers, pair.carries()), (9, first));
 }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use overlay_wire::offload::coalesce::Joining;
+use overlay_wire::offload::coalesce::CoalesceMode;
 
 use crate::kernel::KernelRelease;
 use crate::underlay::socket::pose_as_tunnel;
@@ -56,22 +56,22 @@ pub struct OffloadFaults {
 impl OffloadFaults {
     /// Probes what can be known before any packet comes, for a device that offers `offered`.
     #[must_use]
-    pub fn probe(offered: Joining) -> Self {
+    pub fn probe(offered: CoalesceMode) -> Self {
         let by_release = |error: io::Error| {
             tracing::debug!(cause = %error, "UDP coalescing in tunnels cannot be probed; the kernel version decides");
             KernelRelease::running().is_some_and(KernelRelease::loses_joined_udp_in_tunnels)
         };
-        let loses = offered == Joining::TcpAndUdp && tunnel_gets_joined_udp().unwrap_or_else(by_release);
+        let loses = offered == CoalesceMode::TcpAndUdp && tunnel_gets_joined_udp().unwrap_or_else(by_release);
         Self { tunnels_lose_joined_udp: loses, ..Self::default() }
     }
 
     /// The kinds of packet that may be written joined right now, out of those `offered`.
     #[inline]
     #[must_use]
-    pub fn allow(&self, offered: Joining, now_ms: impl FnOnce() -> u64) -> Joining {
+    pub fn allow(&self, offered: CoalesceMode, now_ms: impl FnOnce() -> u64) -> CoalesceMode {
         match offered {
-            _ if self.refused.is_within(PAUSE_MS, now_ms) => Joining::Off,
-            Joining::TcpAndUdp if self.tunnels_lose_joined_udp => Joining::Tcp,
+            _ if self.refused.is_within(PAUSE_MS, now_ms) => CoalesceMode::Off,
+            CoalesceMode::TcpAndUdp if self.tunnels_lose_joined_udp => CoalesceMode::Tcp,
             offered => offered,
         }
     }
@@ -104,11 +104,11 @@ mod tests {
     #[test]
     fn refusal_stops_joining_for_a_while_and_is_shown_for_longer() {
         let faults = OffloadFaults::default();
-        assert_eq!(faults.allow(Joining::TcpAndUdp, || 0), Joining::TcpAndUdp);
+        assert_eq!(faults.allow(CoalesceMode::TcpAndUdp, || 0), CoalesceMode::TcpAndUdp);
         assert!(!faults.refused.is_recent(0));
         faults.refused.note(500);
-        assert_eq!(faults.allow(Joining::TcpAndUdp, || 499 + PAUSE_MS), Joining::Off);
-        assert_eq!(faults.allow(Joining::TcpAndUdp, || 500 + PAUSE_MS), Joining::TcpAndUdp);
+        assert_eq!(faults.allow(CoalesceMode::TcpAndUdp, || 499 + PAUSE_MS), CoalesceMode::Off);
+        assert_eq!(faults.allow(CoalesceMode::TcpAndUdp, || 500 + PAUSE_MS), CoalesceMode::TcpAndUdp);
         assert!(faults.refused.is_recent(500 + PAUSE_MS) && !faults.refused.is_recent(500 + RECENT_MS));
     }
 }

@@ -16,7 +16,7 @@ pub use credits::SourceCredits;
 pub use faults::OffloadFaults;
 use overlay_wire::Mtu;
 use overlay_wire::offload::VnetHeader;
-use overlay_wire::offload::coalesce::Joining;
+use overlay_wire::offload::coalesce::CoalesceMode;
 
 #[doc(hidden)]
 pub use crate::former_names::device::*;
@@ -162,11 +162,11 @@ impl TunQueue {
 
     /// Which packets may be joined before a write.
     #[must_use]
-    pub fn joining(&self) -> Joining {
+    pub fn joining(&self) -> CoalesceMode {
         match self.offload {
-            OffloadMode::None => Joining::Off,
-            OffloadMode::Tcp => Joining::Tcp,
-            OffloadMode::TcpAndUdp => Joining::TcpAndUdp,
+            OffloadMode::None => CoalesceMode::Off,
+            OffloadMode::Tcp => CoalesceMode::Tcp,
+            OffloadMode::TcpAndUdp => CoalesceMode::TcpAndUdp,
         }
     }
 

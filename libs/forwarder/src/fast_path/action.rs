@@ -6,7 +6,7 @@ use overlay_dataplane::conntrack::FlowOrigins;
 use overlay_dataplane::service::FlowTranslation;
 use overlay_dataplane::{FlowTuple, PacketOrigin};
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
-use overlay_wire::ipip::{OUTER_TTL, Outer};
+use overlay_wire::ipip::{OUTER_TTL, OuterHeader};
 use overlay_wire::packet::{IPV4_HEADER_LEN, protocol};
 use overlay_wire::{Encapsulation, Mtu, PeerIndex};
 
@@ -147,7 +147,7 @@ impl AllowedFlow {
             Encapsulation::Ipip => (if is_ipv4 { protocol::IPV4 } else { protocol::IPV6 }, None),
         };
         let mut headers = [0; OUTER_BYTES];
-        let mut len = Outer { src, dst, protocol, tos: 0, ttl: OUTER_TTL, payload_len: 0 }.emit(&mut headers)?;
+        let mut len = OuterHeader { src, dst, protocol, tos: 0, ttl: OUTER_TTL, payload_len: 0 }.emit(&mut headers)?;
         if len == IPV4_HEADER_LEN {
             // The program fills in length and checksum.
             headers[2..4].fill(0);

@@ -3,7 +3,7 @@
 use std::io::{self, IoSlice};
 use std::time::Instant;
 
-use overlay_wire::offload::coalesce::Joining;
+use overlay_wire::offload::coalesce::CoalesceMode;
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 
@@ -23,7 +23,7 @@ impl Worker {
     /// Chooses which kinds of super-packet may be written whole in this iteration.
     #[inline]
     pub(super) fn choose_joining(&mut self, now: Instant) {
-        let offered = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
+        let offered = self.queue.as_ref().map_or(CoalesceMode::Off, |queue| queue.joining());
         self.joining = self.shared.offload_faults.allow(offered, || self.shared.millis(now));
     }
 
@@ -47,8 +47,8 @@ impl Worker {
     pub(super) fn write_device(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) {
         let is_taken = match header.gso {
             GsoKind::None => true,
-            GsoKind::Udp => self.joining == Joining::TcpAndUdp,
-            GsoKind::TcpV4 | GsoKind::TcpV6 => self.joining != Joining::Off,
+            GsoKind::Udp => self.joining == CoalesceMode::TcpAndUdp,
+            GsoKind::TcpV4 | GsoKind::TcpV6 => self.joining != CoalesceMode::Off,
         };
         if !is_taken {
             self.write_cut(header, packet);
@@ -81,7 +81,7 @@ impl Worker {
             let is_fault = header.gso != GsoKind::Udp || segments <= GUARANTEED_DATAGRAMS;
             if self.write_cut(header, packet) && is_fault {
                 self.shared.offload_faults.refused.note(self.shared.millis(Instant::now()));
-                self.joining = Joining::Off;
+                self.joining = CoalesceMode::Off;
             }
             return;
         }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::{EvenShares, QueueDelay, QueueKey, Verdict};
 use overlay_wire::checksum;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
-use overlay_wire::ipip::{self, Outer};
-use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joined_by_kernel};
+use overlay_wire::ipip::{self, OuterHeader};
+use overlay_wire::offload::coalesce::{ChecksumTrust, CoalesceMode, Coalescer, is_damaged, joined_by_kernel};
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
@@ -171,7 +171,13 @@ impl InboundReceiver {
     }
 
     /// Takes every datagram of a UDP message.
-    fn take_udp(&mut self, unsealer: &mut Unsealer<'_>, message: &UdpMessage, joining: Joining, out: &mut Transmitter) {
+    fn take_udp(
+        &mut self,
+        unsealer: &mut Unsealer<'_>,
+        message: &UdpMessage,
+        joining: CoalesceMode,
+        out: &mut Transmitter,
+    ) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
@@ -201,7 +207,7 @@ impl InboundReceiver {
         len: usize,
         peer: PeerIndex,
         mut outer_tos: u8,
-        joining: Joining,
+        joining: CoalesceMode,
         arrival: ArrivalKind,
     ) -> (u32, usize) {
         let packet = &mut self.arena[start..start + len];
@@ -225,7 +231,8 @@ impl InboundReceiver {
         {
             return (packets, len);
         }
-        let trust = if arrival == ArrivalKind::Member { Trust::Authenticated } else { Trust::Unverified };
+        let trust =
+            if arrival == ArrivalKind::Member { ChecksumTrust::Authenticated } else { ChecksumTrust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
         (1, len)
     }
@@ -277,7 +284,7 @@ impl InboundReceiver {
         message: &SocketMessage<&[u8]>,
         joined: CoalesceReport,
         kind: RawSocketKind,
-        joining: Joining,
+        joining: CoalesceMode,
     ) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
@@ -293,7 +300,7 @@ impl InboundReceiver {
             return;
         };
         let (payload, tos) = match family {
-            UnderlayFamily::V4 => match Outer::parse_ipv4(message.bytes) {
+            UnderlayFamily::V4 => match OuterHeader::parse_ipv4(message.bytes) {
                 Ok((outer, payload)) => (payload, outer.tos),
                 Err(_) => {
                     self.shared.counters.add(PathDrop::Inner, 1);
@@ -436,7 +443,7 @@ impl Worker {
         space.copy_from_slice(packet);
         path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
         self.refresh_services(now);
-        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, ArrivalKind::sealed_by(&path.peer));
+        self.inbound.take_inner(0, packet.len(), peer, tos, CoalesceMode::Off, ArrivalKind::sealed_by(&path.peer));
         self.deliver_batch(&snapshot, now);
         self.blocked = self.transmitter.flush();
     }

@@ -48,7 +48,7 @@ use overlay_dataplane::pending::PendingQueue;
 use overlay_dataplane::service::{ServiceTable, UncheckedSweep};
 use overlay_dataplane::{Engine, ReplyBuffer};
 use overlay_wire::offload::VnetHeader;
-use overlay_wire::offload::coalesce::Joining;
+use overlay_wire::offload::coalesce::CoalesceMode;
 
 use crate::device::{DeviceConfig, QueueIndex, TunQueue, clear_persistence};
 use crate::shared::{LoopCounters, SharedRef, WorkerCommand, WorkerEvent, WorkerReport};
@@ -139,7 +139,7 @@ pub struct Worker {
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
     /// The kinds of packet that may be written to the device joined, in this iteration.
-    joining: Joining,
+    joining: CoalesceMode,
     /// A super-packet that is being cut for the device, and one of its segments.
     gathered: Vec<u8>,
     segment_buffer: Vec<u8>,
@@ -219,7 +219,7 @@ impl Worker {
             wake: parts.wake,
             read_buffer: vec![0; MAX_PACKET + 1].into_boxed_slice(),
             fragment_buffer: vec![0; MAX_PACKET + 1].into_boxed_slice(),
-            joining: Joining::Off,
+            joining: CoalesceMode::Off,
             gathered: Vec::with_capacity(MAX_PACKET),
             segment_buffer: Vec::with_capacity(MAX_PACKET),
             spoke_buffers: SpokeBuffers::default(),

@@ -4,7 +4,7 @@ use std::iter;
 
 use overlay_dataplane::PacketOrigin;
 use overlay_wire::PeerIndex;
-use overlay_wire::offload::coalesce::Entry;
+use overlay_wire::offload::coalesce::CoalescedPacket;
 use overlay_wire::offload::{Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 
@@ -46,7 +46,7 @@ pub(super) struct SuperPacket<'p> {
     /// The packet itself or, if it is `joined`, the arena of its batch.
     buffer: &'p mut [u8],
     /// Where the parts lie in the arena.
-    joined: Option<&'p Entry>,
+    joined: Option<&'p CoalescedPacket>,
 }
 
 impl<'p> SuperPacket<'p> {
@@ -63,7 +63,7 @@ impl<'p> SuperPacket<'p> {
 
     /// Packets from a peer that the coalescer joined without copying them. Call [`Self::finish`] before passing it on.
     #[inline]
-    pub(super) fn joined(entry: &'p Entry, arena: &'p mut [u8]) -> Self {
+    pub(super) fn joined(entry: &'p CoalescedPacket, arena: &'p mut [u8]) -> Self {
         Self {
             origin: PacketOrigin::Peer(PeerIndex(entry.tag)),
             headers: &entry.headers,
@@ -122,6 +122,6 @@ impl<'p> SuperPacket<'p> {
 
     #[inline]
     fn payloads(&self) -> &[(usize, usize)] {
-        self.joined.map_or(&[], Entry::payloads)
+        self.joined.map_or(&[], CoalescedPacket::payloads)
     }
 }

@@ -35,7 +35,7 @@ impl Worker {
         let Some(info) = context.snapshot.tables.peer(peer) else { return };
         // The filter passes an error about any flow that it tracks, whoever sends it.
         if matches!(packet.headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
-            let quote = icmp::Quote::parse(packet.head(), packet.headers);
+            let quote = icmp::QuotedPacket::parse(packet.head(), packet.headers);
             if quote.and_then(|quote| context.snapshot.tables.spoke(quote.dst)) != Some(peer) {
                 return self.engine.count_drop(DropReason::IcmpUnrelated, 1);
             }

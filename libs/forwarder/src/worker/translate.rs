@@ -8,7 +8,7 @@ use overlay_dataplane::{DropReason, FlowTuple, PacketOrigin, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, Transport};
-use overlay_wire::rewrite::Sums;
+use overlay_wire::rewrite::ChecksumState;
 
 use super::Worker;
 use super::context::BatchContext;
@@ -17,8 +17,8 @@ use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
 /// The meaning of the checksum field under this device header.
-fn checksum_state(vnet: &VnetHeader) -> Sums {
-    if vnet.gso == GsoKind::None { Sums::Complete } else { Sums::Pseudo }
+fn checksum_state(vnet: &VnetHeader) -> ChecksumState {
+    if vnet.gso == GsoKind::None { ChecksumState::Complete } else { ChecksumState::Pseudo }
 }
 
 impl Worker {
@@ -209,8 +209,14 @@ impl Worker {
     fn deliver_first_fragment(&mut self, context: &mut BatchContext<'_>, mut first: Box<[u8]>) {
         let Ok(headers) = Headers::parse(&first) else { return };
         let translator = &self.shared.translator;
-        let back =
-            translator.backward(self.nat_context(context), &headers, &mut first, Sums::Complete, false, context.now);
+        let back = translator.backward(
+            self.nat_context(context),
+            &headers,
+            &mut first,
+            ChecksumState::Complete,
+            false,
+            context.now,
+        );
         if back == BackwardOutcome::Translated {
             self.write_local(context, &VnetHeader::default(), &[IoSlice::new(&first)]);
         }
@@ -228,7 +234,7 @@ impl Worker {
         };
         let packet = self.reply.packet_mut();
         if let Ok(headers) = Headers::parse(packet) {
-            self.shared.translator.backward(nat_context, &headers, packet, Sums::Complete, true, context.now);
+            self.shared.translator.backward(nat_context, &headers, packet, ChecksumState::Complete, true, context.now);
         }
     }
 

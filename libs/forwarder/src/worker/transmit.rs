@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
-use overlay_wire::ipip::{OUTER_TTL, Outer};
+use overlay_wire::ipip::{OUTER_TTL, OuterHeader};
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
@@ -206,7 +206,7 @@ impl Transmitter {
             && self.encapsulator.is_some()
             && gre.is_none_or(|gre| !gre.checksum && !gre.sequence)
         {
-            let outer = Outer {
+            let outer = OuterHeader {
                 src: source,
                 dst: path.to.ip(),
                 protocol: protocol.number(),
@@ -256,7 +256,7 @@ impl Transmitter {
     fn encapsulate(
         &mut self,
         interface: u32,
-        mut outer: Outer,
+        mut outer: OuterHeader,
         gre: Option<(Option<u32>, bool)>,
         outgoing: &OutgoingPackets<'_>,
     ) -> (u64, u64) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
@@ -106,7 +106,7 @@ fn smaller(one: &Value, other: &Value) -> Option<Value> {
 }
 
 fn longer(one: &Value, other: &Value) -> Option<Value> {
-    let span = |value: &Value| read::<Span>(value.clone()).ok();
+    let span = |value: &Value| read::<TimeSpan>(value.clone()).ok();
     Some(json!(span(one)?.max(span(other)?)))
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::is_service_name;
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 
 use super::closed_reason::ClosedReason;
 use super::set::SettingSet;
@@ -149,7 +149,7 @@ impl SiteRecipe {
         self.parts.iter().map(|part| &part.options).chain([&self.kept])
     }
 
-    pub(super) fn label_lists(&self) -> impl Iterator<Item = BTreeSet<Visitor>> {
+    pub(super) fn label_lists(&self) -> impl Iterator<Item = BTreeSet<VisitorEntry>> {
         self.labels().filter_map(|options| options.visitors.clone())
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_wire::service::visitor::Visitor;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
@@ -103,7 +103,7 @@ impl SettingSet {
         crate::guards::has_any(&self.layer.site)
     }
 
-    pub(super) fn visitors(&self) -> Option<BTreeSet<Visitor>> {
+    pub(super) fn visitors(&self) -> Option<BTreeSet<VisitorEntry>> {
         let list = &self.layer.site.settings.visitors;
         (!list.is_empty()).then(|| list.iter().cloned().collect())
     }

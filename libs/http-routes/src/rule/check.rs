@@ -2,7 +2,7 @@
 //!
 //! Single values are checked as they are parsed. This check covers the ranges of numbers, and keys that depend on each other.
 
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 use super::{Rule, UpstreamProtocol};
 use crate::normalise::other_readings;
@@ -241,8 +241,8 @@ impl RuleChecker<'_> {
         self.error_statuses("retry.statuses", &retry.statuses)
     }
 
-    fn timeout(&self, key: &'static str, timeout: Option<Span>) -> Result<(), RuleViolation> {
-        if timeout.is_some_and(Span::is_zero) {
+    fn timeout(&self, key: &'static str, timeout: Option<TimeSpan>) -> Result<(), RuleViolation> {
+        if timeout.is_some_and(TimeSpan::is_zero) {
             self.lint(RuleViolation::ZeroTimeout { key })?;
         }
         Ok(())

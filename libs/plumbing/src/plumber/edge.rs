@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::neighbour::Mac;
+use overlay_wire::neighbour::MacAddress;
 use rtnetlink::packet_route::link::InfoKind;
 
 use super::outcome::{ReconcileOutcome, ReconcileScope};
@@ -22,7 +22,7 @@ pub(super) struct EdgeReconciler {
     /// The rules and their script. Until they are set, the table of an earlier run stays as it is.
     desired: Option<(Arc<EdgeRules>, String)>,
     /// The hardware addresses that the script was written for.
-    bridges: BTreeSet<Mac>,
+    bridges: BTreeSet<MacAddress>,
     /// The rules that were installed last, and those that can be relied on. After a failure, none can.
     installed: Arc<EdgeRules>,
     active: Arc<EdgeRules>,
@@ -54,7 +54,8 @@ impl EdgeReconciler {
     /// Follows the hardware addresses of the host's bridges.
     pub(super) fn set_links(&mut self, links: &[HostLink]) {
         let bridges = links.iter().filter(|link| link.kind == Some(InfoKind::Bridge));
-        let bridges: BTreeSet<Mac> = bridges.filter_map(|link| link.hardware.first_chunk().copied().map(Mac)).collect();
+        let bridges: BTreeSet<MacAddress> =
+            bridges.filter_map(|link| link.hardware.first_chunk().copied().map(MacAddress)).collect();
         if bridges != self.bridges {
             self.bridges = bridges;
             let rules = self.desired.take().map(|(rules, _)| rules);

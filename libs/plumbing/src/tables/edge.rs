@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::Prefix;
-use overlay_wire::edge::Exit;
-use overlay_wire::neighbour::Mac;
+use overlay_wire::edge::EgressSpec;
+use overlay_wire::neighbour::MacAddress;
 
 use crate::PlumbingConfig;
 use crate::nft::{line, list_of, prefix_set};
@@ -25,7 +25,7 @@ pub struct EgressSnat {
     /// The address.
     pub address: IpAddr,
     /// The destinations for which they get it.
-    pub exit: Arc<Exit>,
+    pub exit: Arc<EgressSpec>,
     /// Their own addresses, of its family.
     pub sources: BTreeSet<IpAddr>,
 }
@@ -55,7 +55,7 @@ impl EdgeRules {
 
     /// Whether a container gets this address for the destinations of this rule.
     #[must_use]
-    pub fn translates(&self, source: IpAddr, address: IpAddr, exit: &Exit) -> bool {
+    pub fn translates(&self, source: IpAddr, address: IpAddr, exit: &EgressSpec) -> bool {
         self.translations.iter().any(|it| it.address == address && *it.exit == *exit && it.sources.contains(&source))
     }
 }
@@ -80,7 +80,7 @@ pub fn table(config: &PlumbingConfig) -> String {
 
 /// The whole script that installs the table. `bridges` are the hardware addresses of this host's bridges.
 #[must_use]
-pub fn script(config: &PlumbingConfig, rules: &EdgeRules, bridges: &BTreeSet<Mac>) -> String {
+pub fn script(config: &PlumbingConfig, rules: &EdgeRules, bridges: &BTreeSet<MacAddress>) -> String {
     let (name, tun) = (table(config), &config.interface);
     let mut text = String::with_capacity(2048);
     // Adding first makes the deletion succeed on a host that has no such table.
@@ -146,7 +146,7 @@ mod tests {
     fn text(sources: &[&str]) -> String {
         let ranges = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect();
         let (to, except) = (ranges(&["198.51.100.0/24", "198.51.100.7/32"]), ranges(&["198.51.100.128/25"]));
-        let exit = Arc::new(Exit { to, except, ..Exit::default() });
+        let exit = Arc::new(EgressSpec { to, except, ..EgressSpec::default() });
         let translation = |address: &str, sources: &[&str]| EgressSnat {
             address: address.parse().unwrap(),
             exit: Arc::clone(&exit),

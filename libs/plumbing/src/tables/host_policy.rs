@@ -26,7 +26,7 @@ use std::net::IpAddr;
 use overlay_dataplane::policy::pod_policy::KernelPath;
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, PortRange, Protocol};
+use overlay_wire::policy::{FilterAction, PortRange, RuleProtocol};
 
 pub(crate) use self::senders::PublishedPortCallers;
 use super::{guard, guarded};
@@ -407,15 +407,15 @@ fn bridge_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfi
 }
 
 /// The verdict for a packet whose flow is not cached.
-fn uncached(action: Action) -> String {
-    if action == Action::Allow { "accept".to_owned() } else { verdict(action, "") }
+fn uncached(action: FilterAction) -> String {
+    if action == FilterAction::Allow { "accept".to_owned() } else { verdict(action, "") }
 }
 
-fn verdict(action: Action, chain: &str) -> String {
+fn verdict(action: FilterAction, chain: &str) -> String {
     match action {
-        Action::Allow => format!("goto allow_{chain}"),
-        Action::Deny => "drop".to_owned(),
-        Action::Reject => "goto refuse".to_owned(),
+        FilterAction::Allow => format!("goto allow_{chain}"),
+        FilterAction::Deny => "drop".to_owned(),
+        FilterAction::Reject => "goto refuse".to_owned(),
     }
 }
 
@@ -430,7 +430,7 @@ fn rule_lines(text: &mut String, sets: &mut NamedSets, rule: &HostRule, verdict:
         None => format!("rule {number}"),
     };
     // Log an allowed flow once, and every refused packet.
-    let once = if rule.action == Action::Allow { "ct state new " } else { "" };
+    let once = if rule.action == FilterAction::Allow { "ct state new " } else { "" };
     let kind = match (rule.options.log, rule.options.audit) {
         (_, true) => Some("audit "),
         (true, false) => Some(""),
@@ -448,7 +448,7 @@ fn rule_lines(text: &mut String, sets: &mut NamedSets, rule: &HostRule, verdict:
 
 /// The match for a rule's protocol and ports; ends with a space unless empty.
 fn traffic(sets: &mut NamedSets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
-    let Protocol::Number(number) = rule.protocol else { return String::new() };
+    let RuleProtocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
         [] => format!("meta l4proto {number} "),
         [range] => format!("meta l4proto {number} {port} {range} "),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_wire::neighbour::Mac;
+use overlay_wire::neighbour::MacAddress;
 
 use super::host::{on_host, run, sh};
 use super::namespaces::Namespace;
@@ -24,7 +24,7 @@ fn machine_behind_a_bridge_reaches_an_edge_address_that_another_host_announces()
             machine
         });
         let rules = EdgeRules { addresses: [[192, 0, 2, 80].into()].into(), ..EdgeRules::default() };
-        let text = script(&config, &rules, &BTreeSet::from([Mac([2, 0, 0, 0, 0, 1])]));
+        let text = script(&config, &rules, &BTreeSet::from([MacAddress([2, 0, 0, 0, 0, 1])]));
         let passes = |text: &str, wait: u8| {
             assert!(nft::run(&["-f", "-"], text).unwrap().status.success());
             run(&format!("ip netns exec {} ping -c 1 -w {wait} 192.0.2.80", client.0)).0

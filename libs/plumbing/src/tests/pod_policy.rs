@@ -13,8 +13,8 @@ use overlay_dataplane::policy::pod_policy::{
 };
 use overlay_wire::kubernetes::ServiceProtocol;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, NamedPort, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
-    PolicyTables, Ports, Requirement, RuleAction, Tier, Workload,
+    KubernetesPolicy, LabelOperator, LabelRequirement, LabelSelector, NamedPort, NamespaceSelector, Pod, PodSet,
+    PolicyPeer, PolicyPorts, PolicyProtocol, PolicyRule, PolicyTables, PolicyTier, RuleAction, Workload,
 };
 
 use super::host::{on_host, sh};
@@ -33,36 +33,42 @@ const POD_PORT: u16 = 7;
 const HOST_PORT: u16 = 8007;
 
 pub(crate) fn app(name: &str) -> PodSet {
-    let requirement = Requirement { key: "app".to_owned(), operator: Operator::In, values: [name.to_owned()].into() };
-    PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector(vec![requirement]) }
+    let requirement =
+        LabelRequirement { key: "app".to_owned(), operator: LabelOperator::In, values: [name.to_owned()].into() };
+    PodSet { namespaces: NamespaceSelector::Named("shop".to_owned()), pods: LabelSelector(vec![requirement]) }
 }
 
-pub(crate) fn tcp(port: u16) -> Ports {
-    Ports::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }
+pub(crate) fn tcp(port: u16) -> PolicyPorts {
+    PolicyPorts::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }
 }
 
-fn udp(port: u16) -> Ports {
-    Ports::Numbered { protocol: PolicyProtocol::Udp, first: port, last: port }
+fn udp(port: u16) -> PolicyPorts {
+    PolicyPorts::Numbered { protocol: PolicyProtocol::Udp, first: port, last: port }
 }
 
-fn blocks(ranges: &[&str]) -> Vec<Party> {
-    let block = |address: &&str| Party::Block { range: Prefix::host(address.parse().unwrap()), except: Vec::new() };
+fn blocks(ranges: &[&str]) -> Vec<PolicyPeer> {
+    let block =
+        |address: &&str| PolicyPeer::Block { range: Prefix::host(address.parse().unwrap()), except: Vec::new() };
     ranges.iter().map(block).collect()
 }
 
-pub(crate) fn accept(parties: Vec<Party>, ports: Vec<Ports>) -> PolicyRule {
+pub(crate) fn accept(parties: Vec<PolicyPeer>, ports: Vec<PolicyPorts>) -> PolicyRule {
     PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }
 }
 
-pub(crate) fn network_policy(name: &str, egress: Option<Vec<PolicyRule>>, ingress: Option<Vec<PolicyRule>>) -> Policy {
-    Policy { tier: Tier::Namespace, subject: app(name), egress, ingress, audit: false, http: None }
+pub(crate) fn network_policy(
+    name: &str,
+    egress: Option<Vec<PolicyRule>>,
+    ingress: Option<Vec<PolicyRule>>,
+) -> KubernetesPolicy {
+    KubernetesPolicy { tier: PolicyTier::Namespace, subject: app(name), egress, ingress, audit: false, http: None }
 }
 
-fn egress(parties: Vec<Party>, ports: Vec<Ports>) -> Policy {
+fn egress(parties: Vec<PolicyPeer>, ports: Vec<PolicyPorts>) -> KubernetesPolicy {
     network_policy("client", Some(vec![accept(parties, ports)]), None)
 }
 
-fn ingress(parties: Vec<Party>, ports: Vec<Ports>) -> Policy {
+fn ingress(parties: Vec<PolicyPeer>, ports: Vec<PolicyPorts>) -> KubernetesPolicy {
     network_policy("server", None, Some(vec![accept(parties, ports)]))
 }
 
@@ -72,7 +78,7 @@ pub(crate) fn addresses_of(pod: usize) -> [IpAddr; 2] {
 }
 
 /// The pod policies of a node with pods that have these labels `app`, or whose labels are awaited. Each has the UDP port `web`.
-pub(crate) fn pod_policy_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> CompiledPodPolicy {
+pub(crate) fn pod_policy_of(policies: Vec<KubernetesPolicy>, apps: &[Option<&str>]) -> CompiledPodPolicy {
     let policies = policies.into_iter().enumerate().map(|(number, it)| (format!("shop/{number}"), Arc::new(it)));
     let namespaces = [("shop".to_owned(), Arc::default())].into();
     let tables = PolicyTables { policies: policies.collect(), namespaces, ..PolicyTables::default() };
@@ -181,7 +187,7 @@ impl Node {
         node
     }
 
-    fn apply(&mut self, rules: &str, policies: Vec<Policy>) {
+    fn apply(&mut self, rules: &str, policies: Vec<KubernetesPolicy>) {
         let pod_policy = pod_policy_of(policies, &["client", "server", "other"].map(Some));
         let config = self.plumber.config();
         let own = [&config.host_addresses, self.plumber.underlay_addresses()].concat();
@@ -227,7 +233,7 @@ fn egress_gate_holds_towards_the_own_node_and_cuts_live_flows() {
         assert_eq!(passes(), [CLOSED, OPEN]);
         node.apply("allow udp/9000 from any to 192.0.2.1", vec![egress(Vec::new(), Vec::new())]);
         assert_eq!(passes(), [OPEN, CLOSED]);
-        node.apply("", vec![Policy { audit: true, ..egress(Vec::new(), Vec::new()) }]);
+        node.apply("", vec![KubernetesPolicy { audit: true, ..egress(Vec::new(), Vec::new()) }]);
         assert_eq!(passes(), [OPEN; 2]);
         assert!(!sh("nft list chain inet overlay-host audited").contains("packets 0 "));
     });
@@ -238,8 +244,8 @@ fn egress_gate_holds_towards_the_own_node_and_cuts_live_flows() {
 fn egress_gate_reads_the_ports_of_sctp() {
     on_host(|config| async move {
         let mut node = Node::new(config).await;
-        let sctp = Ports::Numbered { protocol: PolicyProtocol::Sctp, first: 5000, last: 5000 };
-        node.apply("", vec![egress(vec![Party::Anyone], vec![sctp])]);
+        let sctp = PolicyPorts::Numbered { protocol: PolicyProtocol::Sctp, first: 5000, last: 5000 };
+        node.apply("", vec![egress(vec![PolicyPeer::Anyone], vec![sctp])]);
         sh("echo 0 > /proc/sys/net/netfilter/nf_conntrack_checksum");
         sh("nft 'add table inet after; add chain inet after i { type filter hook input priority 9; }; \
             add rule inet after i sctp dport 5000 counter; add rule inet after i sctp dport 5001 counter'");
@@ -270,7 +276,7 @@ fn egress_gate_sees_the_port_at_which_a_pod_asks_for_names() {
         for (rules, port, expected) in
             [("default deny", 53, OPEN), ("", 4053, CLOSED), ("allow udp/53 from any to any", 1, OPEN)]
         {
-            node.apply(rules, vec![egress(vec![Party::Anyone], vec![udp(port)])]);
+            node.apply(rules, vec![egress(vec![PolicyPeer::Anyone], vec![udp(port)])]);
             assert_eq!(flow.passes(), expected, "{rules}, port {port}");
         }
     });
@@ -287,10 +293,10 @@ fn host_port_of_the_own_node_passes_both_gates_with_the_real_client() {
         let mut flows = [0, 1].map(|it| Flow::new(low_port(addresses_of(0)[it]), at(NODE[it], HOST_PORT), &server));
         assert_eq!(flows.each_mut().map(Flow::passes), [OPEN; 2]);
         assert!(flows.iter().all(|flow| !TRANSLATOR_PORTS.contains(&flow.seen.unwrap().port())));
-        let named = || vec![Ports::Named { protocol: None, name: "web".to_owned() }];
-        let from = |name| ingress(vec![Party::Pods(app(name))], named());
+        let named = || vec![PolicyPorts::Named { protocol: None, name: "web".to_owned() }];
+        let from = |name| ingress(vec![PolicyPeer::Pods(app(name))], named());
         for (rules, policy, expected) in [
-            ("", egress(vec![Party::Anyone], vec![udp(POD_PORT)]), CLOSED),
+            ("", egress(vec![PolicyPeer::Anyone], vec![udp(POD_PORT)]), CLOSED),
             ("", egress(blocks(&NODE), vec![udp(HOST_PORT)]), OPEN),
             ("", from("other"), CLOSED),
             ("allow udp/7 from any to any", from("other"), OPEN),
@@ -377,10 +383,10 @@ fn table_with_gates_is_stable_loads_from_a_saved_ruleset_and_follows_new_address
     on_host(|config| async move {
         let _bounce = Bounce::start();
         let mut node = Node::new(config).await;
-        let sctp = Ports::Numbered { protocol: PolicyProtocol::Sctp, first: 0, last: 9 };
+        let sctp = PolicyPorts::Numbered { protocol: PolicyProtocol::Sctp, first: 0, last: 9 };
         let policies = vec![
-            Policy { audit: true, ..egress(blocks(&NODE), vec![tcp(1), udp(53), sctp.clone()]) },
-            ingress(vec![Party::Anyone], vec![udp(POD_PORT), sctp]),
+            KubernetesPolicy { audit: true, ..egress(blocks(&NODE), vec![tcp(1), udp(53), sctp.clone()]) },
+            ingress(vec![PolicyPeer::Anyone], vec![udp(POD_PORT), sctp]),
         ];
         node.apply("deny udp/1-5 from any to any\nallow tcp/22 from any to 10.42.0.0/16", policies);
         sh("ip addr add 192.0.2.77/32 dev nic");

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_wire::service::Definition;
+use overlay_wire::service::ServiceDefinition;
 
 use super::{HostPublication, ServiceAuthor};
 
@@ -12,7 +12,7 @@ use super::{HostPublication, ServiceAuthor};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredService {
     /// The definition in effect; `None` for a removal.
-    pub definition: Option<Definition>,
+    pub definition: Option<ServiceDefinition>,
     /// Its author.
     pub author: ServiceAuthor,
     /// The authors of versions that it has overwritten, newest first.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
-use overlay_wire::service::Definition;
+use overlay_wire::service::ServiceDefinition;
 use siphasher::sip::SipHasher13;
 
 use super::{Catalogue, CatalogueService, ServiceAuthor};
@@ -96,7 +96,7 @@ pub(crate) fn assign(
 
 /// Returns the addresses that services would get. Each comes with its name, and with the time of its definition.
 pub fn virtual_addresses<'a>(
-    definitions: impl Iterator<Item = (&'a str, &'a Definition, u64)>,
+    definitions: impl Iterator<Item = (&'a str, &'a ServiceDefinition, u64)>,
     ranges: &[Prefix],
 ) -> BTreeMap<Arc<str>, Vec<IpAddr>> {
     let mut services = BTreeMap::new();
@@ -113,7 +113,7 @@ impl Catalogue {
     /// Adjusts a service's new definition so that it keeps its addresses. It requests them explicitly if, being the
     /// newest definition, it would lose them to another service whose name hashes to the same ones.
     #[must_use]
-    pub fn with_stable_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
+    pub fn with_stable_vips(&self, name: &str, definition: ServiceDefinition, ranges: &[Prefix]) -> ServiceDefinition {
         let Some(known) = self.services.get(name).filter(|_| definition.vip.is_empty()) else { return definition };
         let if_said_at = |at_ms| {
             let all = self.services.iter().map(|(name, service)| (Arc::clone(name), CatalogueService::clone(service)));
@@ -125,7 +125,7 @@ impl Catalogue {
             all.remove(name).map(|service| service.vips)
         };
         let has_them_by_name = known.definition.vip.is_empty() || if_said_at(0).as_ref() == Some(&known.vips);
-        let pinned = Definition { vip: known.vips.clone(), ..definition.clone() };
+        let pinned = ServiceDefinition { vip: known.vips.clone(), ..definition.clone() };
         // Only services without a definition come behind the newest one.
         let loses_them = if_said_at(u64::MAX - 1).as_ref() != Some(&known.vips);
         if has_them_by_name && loses_them && pinned.check().is_ok() { pinned } else { definition }
@@ -157,7 +157,7 @@ mod tests {
     use crate::catalogue::{Catalogue, HostPublication};
     use overlay_wire::Prefix;
     use overlay_wire::gossip::services::TimedDefinition;
-    use overlay_wire::service::{Definition, Health};
+    use overlay_wire::service::{Health, ServiceDefinition};
     use std::collections::BTreeSet;
     use std::net::IpAddr;
     use std::time::{Duration, Instant};
@@ -184,7 +184,8 @@ mod tests {
     fn the_older_one_keeps_an_address_and_a_full_range_gives_none() {
         let mut a = report("a", Vec::new());
         for (name, at_ms) in [("new", 9), ("old", 3)] {
-            let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
+            let definition =
+                ServiceDefinition { vip: vec!["10.96.0.9".parse().unwrap()], ..ServiceDefinition::default() };
             a.definitions.insert(name.into(), TimedDefinition { at_ms, definition: Some(definition) });
         }
         let both = catalogue(&[a], &["10.96.0.0/16"]);
@@ -246,7 +247,7 @@ mod tests {
     #[test]
     fn address_that_was_asked_for_goes_with_its_range() {
         let mut a = report("a", Vec::new());
-        let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
+        let definition = ServiceDefinition { vip: vec!["10.96.0.9".parse().unwrap()], ..ServiceDefinition::default() };
         a.definitions.insert("web".into(), TimedDefinition { at_ms: 3, definition: Some(definition) });
         let vips = |range: &str| catalogue(std::slice::from_ref(&a), &[range]).services["web"].vips.clone();
         assert_eq!(vips("10.96.0.0/16"), ["10.96.0.9".parse::<IpAddr>().unwrap()]);
@@ -258,22 +259,22 @@ mod tests {
     fn service_that_is_defined_anew_keeps_its_address() {
         const RANGE: &str = "10.96.0.0/28";
         let ranges: [Prefix; 1] = [RANGE.parse().unwrap()];
-        let said = |definitions: &[(&str, u64, &Definition)]| {
+        let said = |definitions: &[(&str, u64, &ServiceDefinition)]| {
             let mut report = report("a", Vec::new());
             for (name, at_ms, definition) in definitions {
-                let said = TimedDefinition { at_ms: *at_ms, definition: Some(Definition::clone(definition)) };
+                let said = TimedDefinition { at_ms: *at_ms, definition: Some(ServiceDefinition::clone(definition)) };
                 report.definitions.insert((*name).to_owned(), said);
             }
             catalogue(&[report], &[RANGE])
         };
         let vip = |catalogue: &Catalogue, name: &str| catalogue.services[name].vips[0];
-        let plain = Definition::default();
+        let plain = ServiceDefinition::default();
         let alone = |name: &str| vip(&said(&[(name, 1, &plain)]), name);
         let own = alone("web");
         let other = (0..).map(|n| format!("s{n}")).find(|name| alone(name) == own).unwrap();
         let other = other.as_str();
         let first = said(&[("web", 1, &plain), (other, 2, &plain)]);
-        let mut changed = Definition { connect_retries: 1, ..Definition::default() };
+        let mut changed = ServiceDefinition { connect_retries: 1, ..ServiceDefinition::default() };
         assert_eq!(vip(&first, "web"), own);
         assert_ne!(vip(&said(&[("web", 3, &changed), (other, 2, &plain)]), "web"), own, "the control");
         let mut last = first.clone();
@@ -286,7 +287,7 @@ mod tests {
         // No address is requested needlessly, and a chosen address is released when the choice is withdrawn.
         assert_eq!(first.with_stable_vips(other, changed.clone(), &ranges), changed);
         let chosen = (4..6).map(|n| IpAddr::from([10, 96, 0, n])).find(|ip| *ip != own).unwrap();
-        let chosen = said(&[("web", 1, &Definition { vip: vec![chosen], ..Definition::default() })]);
+        let chosen = said(&[("web", 1, &ServiceDefinition { vip: vec![chosen], ..ServiceDefinition::default() })]);
         assert_eq!(chosen.with_stable_vips("web", changed.clone(), &ranges), changed);
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_wire::service::{CheckStatus, Health, Instance, Nearness};
+use overlay_wire::service::{CheckStatus, Health, Instance, LocalityLevel};
 use serde::Serialize;
 
 use super::ports::{self, ConsulPort};
@@ -372,7 +372,7 @@ impl<'a> ConsulView<'a> {
     }
 
     /// The sort key of hosts: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
-    fn distance_rank(&self, node: &catalogue::CatalogueNode) -> (bool, Option<Nearness>) {
+    fn distance_rank(&self, node: &catalogue::CatalogueNode) -> (bool, Option<LocalityLevel>) {
         let from = self.filter.near.as_deref().and_then(|name| self.catalogue.nodes.get(name));
         let nearness = from.and_then(|from| distance(&from.name, &from.place, &node.name, &node.place));
         (nearness.is_none(), nearness)

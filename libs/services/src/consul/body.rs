@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::service::{CheckSpec, Health, MAX_CHECKS, Probe, Registration, Span, SpecError, is_service_name};
+use overlay_wire::service::{
+    CheckProbe, CheckSpec, Health, MAX_CHECKS, Registration, SpecError, TimeSpan, is_service_name,
+};
 use serde_json::Value;
 
 use super::ports::{self, ConsulPort};
@@ -14,9 +16,9 @@ use super::time;
 use crate::registrant::{Registrant, shown};
 
 /// Consul's default timeout for a check.
-const TIMEOUT: Span = Span::from_secs(10);
+const TIMEOUT: TimeSpan = TimeSpan::from_secs(10);
 /// The shortest time after which a critical instance is removed; a shorter one is raised, as Consul does.
-const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
+const MIN_DEREGISTER_AFTER: TimeSpan = TimeSpan::from_secs(60);
 
 /// The result that a client sends for a check with a TTL.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -170,14 +172,14 @@ fn read_check(mut fields: JsonFields, by: Registrant<'_>, instance: &str) -> Res
     let timeout = fields.time("Timeout")?.filter(|timeout| !timeout.is_zero());
     let probe = match (http.is_empty(), tcp.is_empty(), ttl) {
         (true, true, None) => return Ok(None),
-        (false, true, None) => Probe::Http(by.url(http, instance)),
-        (true, false, None) => Probe::Tcp(by.socket(&tcp, instance).map_err(|why| refused("TCP", why))?),
-        (true, true, Some(ttl)) => Probe::Ttl(ttl),
+        (false, true, None) => CheckProbe::Http(by.url(http, instance)),
+        (true, false, None) => CheckProbe::Tcp(by.socket(&tcp, instance).map_err(|why| refused("TCP", why))?),
+        (true, true, Some(ttl)) => CheckProbe::Ttl(ttl),
         (_, _, Some(_)) => return Err(refused("TTL", "a check is either active (HTTP, TCP) or passive (TTL)")),
         (false, false, None) => return Err(refused("TCP", "a check needs exactly one of HTTP, TCP and TTL")),
     };
     let mut spec = CheckSpec::new(probe);
-    if !matches!(spec.probe, Probe::Ttl(_)) {
+    if !matches!(spec.probe, CheckProbe::Ttl(_)) {
         spec.interval = interval.ok_or_else(|| refused("Interval", "an HTTP or TCP check needs one"))?;
         spec.timeout = timeout.unwrap_or(TIMEOUT).min(spec.interval);
     }
@@ -186,7 +188,7 @@ fn read_check(mut fields: JsonFields, by: Registrant<'_>, instance: &str) -> Res
     spec.rise = streak(fields.number("SuccessBeforePassing")?);
     spec.initial = fields.health("Status")?.unwrap_or_default();
     let timeout = fields.time("DeregisterCriticalServiceAfter")?.filter(|timeout| !timeout.is_zero());
-    spec.deregister_after = timeout.map_or(Span::ZERO, |timeout| timeout.max(MIN_DEREGISTER_AFTER));
+    spec.deregister_after = timeout.map_or(TimeSpan::ZERO, |timeout| timeout.max(MIN_DEREGISTER_AFTER));
     spec.id = fields.text("CheckID")?;
     if spec.id.is_empty() {
         spec.id = fields.text("ID")?;
@@ -259,7 +261,7 @@ impl JsonFields {
             .map_err(|_| refused("Port", format!("{port} is not a port: it must be from 1 to 65535, or 0 for none")))
     }
 
-    fn time(&mut self, field: &'static str) -> Result<Option<Span>, SpecError> {
+    fn time(&mut self, field: &'static str) -> Result<Option<TimeSpan>, SpecError> {
         let Some(value) = self.take(field) else { return Ok(None) };
         let time = match &value {
             Value::String(text) if text.is_empty() => return Ok(None),
@@ -352,14 +354,14 @@ mod tests {
         assert_eq!((python.id.as_str(), python.address, python.port), ("web", HERE, 80));
         let check = &python.checks[0];
         assert_eq!((check.id.as_str(), check.fall, check.rise), ("service:web", 1, 1));
-        assert_eq!((check.timeout, check.deregister_after), (Span::from_secs(10), Span::from_secs(60)));
+        assert_eq!((check.timeout, check.deregister_after), (TimeSpan::from_secs(10), TimeSpan::from_secs(60)));
         let go = br#"{"ID":"fabio-1","Name":"fabio","Tags":[],"Port":9998,"Address":"10.42.1.9","Check":{"TTL":"30000000000ns"},
             "Checks":[{"HTTP":"http://10.42.1.9:9998/health","Interval":1000000000,"Timeout":"3s","SuccessBeforePassing":3}],
             "Weights":{"Passing":10,"Warning":1},"Connect":null,"Meta":{"A_b":"c"}}"#;
         let go = service(go).unwrap();
         assert_eq!((go.weight, go.meta["A_b"].as_str()), (10, "c"));
-        assert_eq!(go.checks[0].probe, Probe::Ttl(Span::from_secs(30)));
-        assert_eq!((go.checks[1].timeout, go.checks[1].rise), (Span::from_secs(1), 3));
+        assert_eq!(go.checks[0].probe, CheckProbe::Ttl(TimeSpan::from_secs(30)));
+        assert_eq!((go.checks[1].timeout, go.checks[1].rise), (TimeSpan::from_secs(1), 3));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 /// The units, with their nanoseconds.
 const UNITS: [(&str, u64); 8] = [
@@ -50,8 +50,8 @@ pub fn duration(text: &str) -> Option<Duration> {
 
 /// The same in whole milliseconds, at least one unless it is zero; `None` beyond 49 days.
 #[must_use]
-pub fn span(time: Duration) -> Option<Span> {
-    u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok().map(Span::from_millis)
+pub fn span(time: Duration) -> Option<TimeSpan> {
+    u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok().map(TimeSpan::from_millis)
 }
 
 #[cfg(test)]
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn no_time_is_rounded_to_nothing() {
-        assert_eq!(span(Duration::from_nanos(1)), Some(Span::from_millis(1)));
-        assert_eq!(span(Duration::ZERO), Some(Span::ZERO));
+        assert_eq!(span(Duration::from_nanos(1)), Some(TimeSpan::from_millis(1)));
+        assert_eq!(span(Duration::ZERO), Some(TimeSpan::ZERO));
         assert_eq!(span(Duration::from_secs(50 * 24 * 3600)), None);
     }
 }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::neighbour::{Frame, Kind, Mac, Role, Tag};
+use overlay_wire::neighbour::{ElectionRole, ElectionTag, FrameKind, MacAddress, NeighbourFrame};
 
 /// How many standbys probe. The others move up when gossip reports those ahead of them as down.
 const WATCHERS: u8 = 3;
@@ -48,7 +48,7 @@ pub struct AddressCandidacy {
     /// The number of the interface that is in the address's network.
     pub link: u32,
     /// That interface's hardware address.
-    pub mac: Mac,
+    pub mac: MacAddress,
     /// How many hosts should take the address before this one.
     pub turn: u8,
 }
@@ -64,15 +64,15 @@ pub enum AnnouncerStatus {
         rivals: u32,
     },
     /// This machine outside the cluster uses the address.
-    Blocked(Mac),
+    Blocked(MacAddress),
 }
 
 /// The owner of the address, as a standby sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ObservedOwner {
     Unknown,
-    Member(Mac),
-    NonMember(Mac),
+    Member(MacAddress),
+    NonMember(MacAddress),
     /// Its announcer has given it up.
     Nobody,
 }
@@ -131,7 +131,7 @@ struct FrameSender {
     reach: u8,
     /// When the announcer was last called.
     now: Instant,
-    outbox: VecDeque<(u32, Frame)>,
+    outbox: VecDeque<(u32, NeighbourFrame)>,
 }
 
 /// The elections of all addresses that this host could announce.
@@ -207,11 +207,11 @@ impl EdgeAnnouncer {
     }
 
     /// Handles a frame that has arrived on a link.
-    pub fn handle_frame(&mut self, link: u32, frame: &Frame, now: Instant) {
+    pub fn handle_frame(&mut self, link: u32, frame: &NeighbourFrame, now: Instant) {
         self.notice_stall(now);
         // A request's source address is in use by its sender.
-        if let Kind::Request { source: Some(address) } = frame.kind {
-            self.dispatch(link, &Frame { kind: Kind::Announcement, address, tag: None, ..*frame }, now);
+        if let FrameKind::Request { source: Some(address) } = frame.kind {
+            self.dispatch(link, &NeighbourFrame { kind: FrameKind::Announcement, address, tag: None, ..*frame }, now);
         }
         self.dispatch(link, frame, now);
     }
@@ -238,7 +238,7 @@ impl EdgeAnnouncer {
     }
 
     /// The next frame to send, with its link.
-    pub fn poll_transmit(&mut self) -> Option<(u32, Frame)> {
+    pub fn poll_transmit(&mut self) -> Option<(u32, NeighbourFrame)> {
         self.sender.outbox.pop_front()
     }
 
@@ -255,10 +255,11 @@ impl EdgeAnnouncer {
         })
     }
 
-    fn dispatch(&mut self, link: u32, frame: &Frame, now: Instant) {
+    fn dispatch(&mut self, link: u32, frame: &NeighbourFrame, now: Instant) {
         let is_meant = |it: &&mut AddressElection| it.candidacy.link == link && it.candidacy.mac != frame.from;
         let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) else { return };
-        let has_conflict = election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == Role::Announcing);
+        let has_conflict =
+            election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == ElectionRole::Announcing);
         election.handle_frame(&mut self.sender, frame, now);
         // A link that was split has two announcers for the other addresses too.
         if has_conflict && self.swept_at.is_none_or(|at| at + SILENCE <= now) {
@@ -319,7 +320,7 @@ impl AddressElection {
                         ObservedOwner::NonMember(mac) => (Some(mac), WATCH_NON_MEMBER_EVERY),
                         ObservedOwner::Unknown | ObservedOwner::Nobody => (None, WATCH_EVERY),
                     };
-                    self.probe(sender, Role::Watching, to, now + pause);
+                    self.probe(sender, ElectionRole::Watching, to, now + pause);
                 }
                 ElectionState::Claiming { probes_left: 0 } => {
                     (self.state, self.probe_at) =
@@ -327,11 +328,11 @@ impl AddressElection {
                 }
                 ElectionState::Claiming { probes_left } => {
                     self.state = ElectionState::Claiming { probes_left: probes_left - 1 };
-                    self.probe(sender, Role::Claiming, None, now + CLAIM_PAUSE);
+                    self.probe(sender, ElectionRole::Claiming, None, now + CLAIM_PAUSE);
                 }
                 ElectionState::Announcing(announcing) => {
                     self.state = ElectionState::Announcing(AnnouncingState { probed_at: now, ..announcing });
-                    self.probe(sender, Role::Announcing, None, now + check_every);
+                    self.probe(sender, ElectionRole::Announcing, None, now + check_every);
                 }
             }
         }
@@ -340,30 +341,30 @@ impl AddressElection {
         {
             announcing.announce_at = now + ANNOUNCE_PAUSES[announcing.announced.min(ANNOUNCE_PAUSES.len() - 1)];
             announcing.announced += 1;
-            self.send(sender, Kind::Announcement, Role::Announcing, None);
+            self.send(sender, FrameKind::Announcement, ElectionRole::Announcing, None);
         }
     }
 
-    fn handle_frame(&mut self, sender: &mut FrameSender, frame: &Frame, now: Instant) {
+    fn handle_frame(&mut self, sender: &mut FrameSender, frame: &NeighbourFrame, now: Instant) {
         let role = frame.tag.map(|tag| tag.role);
         let claimant = match (frame.kind, role) {
-            (_, Some(Role::Announcing)) => Some(ObservedOwner::Member(frame.from)),
-            (Kind::Reply { .. } | Kind::Announcement, None) => Some(ObservedOwner::NonMember(frame.from)),
+            (_, Some(ElectionRole::Announcing)) => Some(ObservedOwner::Member(frame.from)),
+            (FrameKind::Reply { .. } | FrameKind::Announcement, None) => Some(ObservedOwner::NonMember(frame.from)),
             _ => None,
         };
-        let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, sender.host);
+        let is_ahead = |tag: ElectionTag| (tag.turn, tag.host) < (self.candidacy.turn, sender.host);
         let owner = match (self.state, claimant, role) {
             (ElectionState::Announcing(announcing), ..) => {
                 return self.defend(sender, announcing, frame, claimant, now);
             }
             (ElectionState::Standby { .. }, ..) if self.claim_at().is_none() => return,
             (_, Some(owner), _) => owner,
-            (ElectionState::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => {
+            (ElectionState::Claiming { .. }, _, Some(ElectionRole::Claiming)) if frame.tag.is_some_and(is_ahead) => {
                 ObservedOwner::Unknown
             }
             (ElectionState::Standby { owner: ObservedOwner::NonMember(_), .. }, ..) => return,
-            (ElectionState::Standby { .. }, _, Some(Role::Claiming)) => ObservedOwner::Unknown,
-            (ElectionState::Standby { owner, .. }, _, Some(Role::Releasing))
+            (ElectionState::Standby { .. }, _, Some(ElectionRole::Claiming)) => ObservedOwner::Unknown,
+            (ElectionState::Standby { owner, .. }, _, Some(ElectionRole::Releasing))
                 if owner == ObservedOwner::Member(frame.from) =>
             {
                 ObservedOwner::Nobody
@@ -378,7 +379,7 @@ impl AddressElection {
         &mut self,
         sender: &mut FrameSender,
         mut announcing: AnnouncingState,
-        frame: &Frame,
+        frame: &NeighbourFrame,
         claimant: Option<ObservedOwner>,
         now: Instant,
     ) {
@@ -391,7 +392,7 @@ impl AddressElection {
                 (tag.reach, tag.turn, tag.host) > (sender.reach, own, sender.host)
             }
             (Some(_), _) => announcing.non_member_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
-            (None, Some(tag)) if tag.role == Role::Watching && tag.reach > 0 && sender.reach == 0 => {
+            (None, Some(tag)) if tag.role == ElectionRole::Watching && tag.reach > 0 && sender.reach == 0 => {
                 !within(*announcing.alone_since.get_or_insert(now), ALONE_FOR)
             }
             (None, _) => false,
@@ -401,7 +402,8 @@ impl AddressElection {
             self.state = ElectionState::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
             return;
         }
-        let is_other_announcer = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
+        let is_other_announcer =
+            frame.tag.is_some_and(|tag| matches!(tag.role, ElectionRole::Announcing | ElectionRole::Releasing));
         if is_other_announcer && !announcing.conflict_at.is_some_and(|at| within(at, SILENCE)) {
             (announcing.rivals, announcing.conflict_at) = (announcing.rivals.wrapping_add(1), Some(now));
         }
@@ -411,11 +413,16 @@ impl AddressElection {
                 (announcing.announced, announcing.announce_at) = (0, now)
             }
             // Clients may have learned the other's hardware address.
-            (_, Some(Role::Releasing)) => (announcing.announced, announcing.announce_at) = (0, now),
-            (Kind::Request { source }, role) => {
+            (_, Some(ElectionRole::Releasing)) => (announcing.announced, announcing.announce_at) = (0, now),
+            (FrameKind::Request { source }, role) => {
                 // IPv6 answers the probe of a non-member to all nodes (RFC 4861, section 7.2.4).
                 let is_for_all = self.address.is_ipv6() && source.is_none() && role.is_none();
-                self.send(sender, Kind::Reply { to: source }, Role::Announcing, (!is_for_all).then_some(frame.from));
+                self.send(
+                    sender,
+                    FrameKind::Reply { to: source },
+                    ElectionRole::Announcing,
+                    (!is_for_all).then_some(frame.from),
+                );
             }
             _ => {}
         }
@@ -433,24 +440,24 @@ impl AddressElection {
     fn release(&mut self, sender: &mut FrameSender, now: Instant) {
         if matches!(self.state, ElectionState::Announcing(_)) {
             self.state = ElectionState::Standby { owner: ObservedOwner::Unknown, heard: now };
-            self.probe(sender, Role::Releasing, None, now + WATCH_EVERY);
+            self.probe(sender, ElectionRole::Releasing, None, now + WATCH_EVERY);
         }
     }
 
-    fn probe(&mut self, sender: &mut FrameSender, role: Role, to: Option<Mac>, next: Instant) {
+    fn probe(&mut self, sender: &mut FrameSender, role: ElectionRole, to: Option<MacAddress>, next: Instant) {
         self.probe_at = next;
-        self.send(sender, Kind::Request { source: None }, role, to);
+        self.send(sender, FrameKind::Request { source: None }, role, to);
     }
 
-    fn send(&self, sender: &mut FrameSender, kind: Kind, role: Role, to: Option<Mac>) {
+    fn send(&self, sender: &mut FrameSender, kind: FrameKind, role: ElectionRole, to: Option<MacAddress>) {
         let AddressCandidacy { link, mac, turn } = self.candidacy;
         let turn = if let ElectionState::Announcing(announcing) = self.state {
             seniority(announcing.since, sender.now)
         } else {
             turn
         };
-        let tag = Some(Tag { role, reach: sender.reach, turn, host: sender.host });
-        sender.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
+        let tag = Some(ElectionTag { role, reach: sender.reach, turn, host: sender.host });
+        sender.outbox.push_back((link, NeighbourFrame { kind, address: self.address, from: mac, to, tag }));
     }
 }
 

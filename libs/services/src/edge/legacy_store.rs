@@ -1,12 +1,12 @@
 //! The definitions of edge addresses that are active, in the format of the state file `edge`.
 
-use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
-use overlay_wire::gossip::edge::{EdgeDefinitions, Table as _, TimedEdgeDefinition};
+use overlay_wire::edge::{EdgeDefinition, EdgePurpose, MAX_ADDRESSES};
+use overlay_wire::gossip::edge::{EdgeDefinitions, PublishedTable as _, TimedEdgeDefinition};
 
 use crate::legacy_store::LegacyDefinition;
 
 /// A definition's purpose and name.
-pub type DefinitionKey = (Purpose, String);
+pub type DefinitionKey = (EdgePurpose, String);
 /// Definitions and removals.
 pub type LegacyEdgeStore = crate::legacy_store::LegacyStore<DefinitionKey, EdgeDefinition>;
 
@@ -21,7 +21,7 @@ impl LegacyDefinition<DefinitionKey> for EdgeDefinition {
 impl LegacyEdgeStore {
     /// The definition in effect under a name.
     #[must_use]
-    pub fn get(&self, purpose: Purpose, name: &str) -> Option<&EdgeDefinition> {
+    pub fn get(&self, purpose: EdgePurpose, name: &str) -> Option<&EdgeDefinition> {
         self.definition(&(purpose, name.to_owned()))
     }
 
@@ -36,22 +36,25 @@ impl LegacyEdgeStore {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::edge::Public;
+    use overlay_wire::edge::PublicAddresses;
 
     use super::*;
 
     #[test]
     fn book_with_too_many_removals_saves_every_definition() {
-        let public = EdgeDefinition::Public(Public { addresses: vec![[192, 0, 2, 1].into()], ..Public::default() });
+        let public = EdgeDefinition::Public(PublicAddresses {
+            addresses: vec![[192, 0, 2, 1].into()],
+            ..PublicAddresses::default()
+        });
         let version = |name: &str, at_ms, definition| {
-            ((Purpose::Public, name.to_owned()), TimedEdgeDefinition { at_ms, definition })
+            ((EdgePurpose::Public, name.to_owned()), TimedEdgeDefinition { at_ms, definition })
         };
         let removals = (10..2000).map(|at_ms| version(&format!("job-{at_ms}"), at_ms, None));
         let legacy_store =
             LegacyEdgeStore::from_versions(removals.chain([version("web", 5, Some(public.clone()))]).collect(), |_| {
                 true
             });
-        assert_eq!(legacy_store.get(Purpose::Public, "web"), Some(&public));
+        assert_eq!(legacy_store.get(EdgePurpose::Public, "web"), Some(&public));
 
         let text = serde_json::to_string(&legacy_store.saved()).unwrap();
         assert_eq!(LegacyEdgeStore::load(serde_json::from_str(&text).unwrap()), legacy_store);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use overlay_wire::HostId;
 use overlay_wire::edge::EdgeRole;
-use overlay_wire::neighbour::Mac;
+use overlay_wire::neighbour::MacAddress;
 use overlay_wire::prefix::to_bits;
 
 /// A host, with what it has published about edge addresses.
@@ -36,7 +36,7 @@ pub struct EdgePlacement {
     /// The other reachable candidates, in the order in which they would take over.
     pub standbys: Vec<HostId>,
     /// A machine outside the cluster that uses the address.
-    pub blocked_by: Option<Mac>,
+    pub blocked_by: Option<MacAddress>,
     /// Whether the addresses would be spread more evenly if the first standby had it.
     pub is_surplus: bool,
 }
@@ -84,7 +84,7 @@ fn gather(address: IpAddr, allowed: &[String], candidates: &[EdgeCandidate<'_>])
             EdgeRole::Standby => placement.standbys.push(candidate.host),
             EdgeRole::Blocked { by } => {
                 placement.standbys.push(candidate.host);
-                placement.blocked_by = Some(Mac(by));
+                placement.blocked_by = Some(MacAddress(by));
             }
         }
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, ObjectLabels, Party, Pod, PodSet, Policy, PolicyChanges, PolicyRule, PolicyTables,
-    RequestLimit, SelectableNode,
+    KubernetesPolicy, LabelSelector, NamespaceSelector, ObjectLabels, Pod, PodSet, PolicyChanges, PolicyPeer,
+    PolicyRule, PolicyTables, RequestLimit, SelectableNode,
 };
 
 /// How many entries some changes add and remove.
@@ -81,26 +81,26 @@ fn apply_one<T: Clone + PartialEq>(
     }
 }
 
-fn policy_entries(policy: &Policy) -> usize {
+fn policy_entries(policy: &KubernetesPolicy) -> usize {
     let rules = policy.egress.iter().chain(&policy.ingress).flatten();
     let requests = policy.http.as_ref().map_or(0, RequestLimit::entries);
     1 + set_entries(&policy.subject) + requests + rules.map(rule_entries).sum::<usize>()
 }
 
 fn rule_entries(rule: &PolicyRule) -> usize {
-    let details = |party: &Party| match party {
-        Party::Anyone | Party::Domain(_) => 0,
-        Party::Pods(set) => set_entries(set),
-        Party::Block { except, .. } => except.len(),
-        Party::Nodes(selector) => selector_entries(selector),
+    let details = |party: &PolicyPeer| match party {
+        PolicyPeer::Anyone | PolicyPeer::Domain(_) => 0,
+        PolicyPeer::Pods(set) => set_entries(set),
+        PolicyPeer::Block { except, .. } => except.len(),
+        PolicyPeer::Nodes(selector) => selector_entries(selector),
     };
     1 + rule.ports.len() + rule.parties.len() + rule.parties.iter().map(details).sum::<usize>()
 }
 
 fn set_entries(set: &PodSet) -> usize {
     let namespaces = match &set.namespaces {
-        Namespaces::Named(_) => 0,
-        Namespaces::Selected(selector) => selector_entries(selector),
+        NamespaceSelector::Named(_) => 0,
+        NamespaceSelector::Selected(selector) => selector_entries(selector),
     };
     namespaces + selector_entries(&set.pods)
 }
@@ -111,23 +111,31 @@ fn selector_entries(selector: &LabelSelector) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::policy::{Ports, RuleAction, Tier};
-    use overlay_wire::kubernetes::{Position, TableChanges};
+    use overlay_wire::kubernetes::policy::{PolicyPorts, PolicyTier, RuleAction};
+    use overlay_wire::kubernetes::{SyncPosition, TableChanges};
 
     use super::super::tables::MAX_ENTRIES;
     use super::super::{ReceiveError, TableReceiver};
     use super::*;
 
-    fn at(session: u64, number: u64) -> Position {
-        Position { session, number }
+    fn at(session: u64, number: u64) -> SyncPosition {
+        SyncPosition { session, number }
     }
 
     fn policy(key: &str, ports: Option<usize>) -> TableChanges {
         let policy = ports.map(|ports| {
-            let ports = vec![Ports::All; ports];
+            let ports = vec![PolicyPorts::All; ports];
             let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties: Vec::new(), ports };
-            let subject = PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() };
-            Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(vec![rule]), audit: false, http: None }
+            let subject =
+                PodSet { namespaces: NamespaceSelector::Named("a".to_owned()), pods: LabelSelector::default() };
+            KubernetesPolicy {
+                tier: PolicyTier::Namespace,
+                subject,
+                egress: None,
+                ingress: Some(vec![rule]),
+                audit: false,
+                http: None,
+            }
         });
         let changes = PolicyChanges { policies: [(key.to_owned(), policy)].into(), ..PolicyChanges::default() };
         TableChanges { policy: Some(changes), ..TableChanges::default() }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use overlay_wire::kubernetes::policy::PolicyChanges;
-use overlay_wire::kubernetes::{Position, TableChanges};
+use overlay_wire::kubernetes::{SyncPosition, TableChanges};
 
 use super::tables::{KubernetesTables, MAX_ENTRIES};
 
@@ -13,7 +13,7 @@ use super::tables::{KubernetesTables, MAX_ENTRIES};
 pub enum ReceiveError {
     /// The message does not follow the one before it.
     #[error("message {} of session {:016x} does not follow the last one received", .0.number, .0.session)]
-    OutOfSequence(Position),
+    OutOfSequence(SyncPosition),
     /// The tables would grow too large.
     #[error("the tables would hold more than {MAX_ENTRIES} objects, ports, endpoints, rules and labels")]
     TooLarge,
@@ -23,8 +23,8 @@ pub enum ReceiveError {
 #[derive(Debug, Default)]
 pub struct TableReceiver {
     tables: KubernetesTables,
-    position: Option<Position>,
-    arriving: Option<(Position, KubernetesTables)>,
+    position: Option<SyncPosition>,
+    arriving: Option<(SyncPosition, KubernetesTables)>,
     /// The keys of the Services that have changed since [`Self::poll_changed`].
     changed: BTreeSet<String>,
 }
@@ -44,7 +44,7 @@ impl TableReceiver {
 
     /// The last message that was applied.
     #[must_use]
-    pub fn position(&self) -> Option<Position> {
+    pub fn position(&self) -> Option<SyncPosition> {
         self.position
     }
 
@@ -52,7 +52,7 @@ impl TableReceiver {
     ///
     /// # Errors
     /// When the chunk is out of sequence or the tables grow too large. The chunks before it are discarded.
-    pub fn handle_piece(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+    pub fn handle_piece(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
         let tables = self.collect(position, changes)?;
         self.arriving = Some((position, tables));
         Ok(())
@@ -62,7 +62,7 @@ impl TableReceiver {
     ///
     /// # Errors
     /// As [`Self::handle_piece`].
-    pub fn handle_last_piece(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+    pub fn handle_last_piece(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
         let tables = self.collect(position, changes)?;
         self.changed.extend(self.tables.keys().chain(tables.keys()).map(str::to_owned));
         (self.tables, self.position) = (tables, Some(position));
@@ -73,7 +73,7 @@ impl TableReceiver {
     ///
     /// # Errors
     /// When it is out of sequence or the tables would grow too large.
-    pub fn handle_difference(&mut self, position: Position, mut changes: TableChanges) -> Result<(), ReceiveError> {
+    pub fn handle_difference(&mut self, position: SyncPosition, mut changes: TableChanges) -> Result<(), ReceiveError> {
         if !self.position.is_some_and(|last| follows(last, position)) {
             return Err(ReceiveError::OutOfSequence(position));
         }
@@ -91,7 +91,7 @@ impl TableReceiver {
         std::mem::take(&mut self.changed)
     }
 
-    fn collect(&mut self, position: Position, changes: TableChanges) -> Result<KubernetesTables, ReceiveError> {
+    fn collect(&mut self, position: SyncPosition, changes: TableChanges) -> Result<KubernetesTables, ReceiveError> {
         let mut tables = match self.arriving.take() {
             _ if position.number == 0 => KubernetesTables::default(),
             Some((last, tables)) if follows(last, position) => tables,
@@ -105,6 +105,6 @@ impl TableReceiver {
     }
 }
 
-fn follows(last: Position, next: Position) -> bool {
+fn follows(last: SyncPosition, next: SyncPosition) -> bool {
     last.session == next.session && last.number.checked_add(1) == Some(next.number)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyTables;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
+use overlay_wire::kubernetes::{ClusterInfo, EndpointSlice, MeshRoutes, Service, TableChanges};
 
 use super::policies::{self, shared};
 
@@ -19,7 +19,7 @@ const ENTRY_BYTES: usize = 256;
 /// Everything that a node knows of the cluster's Services and network policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KubernetesTables {
-    cluster: Cluster,
+    cluster: ClusterInfo,
     services: BTreeMap<String, Arc<Service>>,
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     /// The keys of the slices, by the key of their Service.
@@ -72,7 +72,7 @@ impl KubernetesTables {
 
     /// The cluster-wide settings.
     #[must_use]
-    pub fn cluster(&self) -> &Cluster {
+    pub fn cluster(&self) -> &ClusterInfo {
         &self.cluster
     }
 

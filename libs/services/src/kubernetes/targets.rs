@@ -3,7 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::kubernetes::{Endpoint, EndpointState, Hint, Hints, Port, ServiceProtocol, TrafficPolicy};
+use overlay_wire::kubernetes::{
+    Endpoint, EndpointState, KubernetesPort, ServiceProtocol, TopologyHint, TopologyHints, TrafficPolicy,
+};
 
 use super::tables::KubernetesTables;
 
@@ -38,13 +40,13 @@ impl KubernetesTables {
     pub fn targets(
         &self,
         key: &str,
-        (address, port): (IpAddr, &Port),
+        (address, port): (IpAddr, &KubernetesPort),
         policy: TrafficPolicy,
         is_down: impl Fn(IpAddr) -> bool,
     ) -> Vec<PortTarget<'_>> {
         let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
         for slice in self.slices(key) {
-            let is_meant = |it: &&Port| it.name == port.name && it.protocol == port.protocol;
+            let is_meant = |it: &&KubernetesPort| it.name == port.name && it.protocol == port.protocol;
             let Some(target) = slice.ports.iter().find(is_meant) else { continue };
             let usable = slice.endpoints.iter().filter(|it| self.can_serve(it.address, address));
             endpoints.extend(usable.map(|it| (SocketAddr::new(it.address, target.port), it)));
@@ -59,7 +61,7 @@ impl KubernetesTables {
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
         let ready = endpoints.iter().map(|(_, it)| *it).filter(|it| it.state == EndpointState::Ready && serves(it));
         let hint = (policy == TrafficPolicy::Cluster).then(|| active_hint(ready.map(|it| it.hints))).flatten();
-        let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(Hint::Here));
+        let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(TopologyHint::Here));
         let listed = endpoints.into_iter().filter(|(_, it)| port.protocol != ServiceProtocol::Udp || serves(it));
         listed
             .map(|(address, it)| {
@@ -77,14 +79,14 @@ impl KubernetesTables {
 }
 
 /// Reads one kind of hint.
-type HintKind = fn(Hints) -> Option<Hint>;
+type HintKind = fn(TopologyHints) -> Option<TopologyHint>;
 
 /// The kind of hint that decides: the one for nodes, or else the one for zones. A kind counts only if every ready endpoint has
 /// it and one is meant for this node, so hints that are half written never leave a client without an endpoint.
-fn active_hint(ready: impl Iterator<Item = Hints> + Clone) -> Option<HintKind> {
+fn active_hint(ready: impl Iterator<Item = TopologyHints> + Clone) -> Option<HintKind> {
     let ready = || ready.clone();
     let kinds: [HintKind; 2] = [|hints| hints.node, |hints| hints.zone];
     kinds
         .into_iter()
-        .find(|kind| ready().all(|it| kind(it).is_some()) && ready().any(|it| kind(it) == Some(Hint::Here)))
+        .find(|kind| ready().all(|it| kind(it).is_some()) && ready().any(|it| kind(it) == Some(TopologyHint::Here)))
 }

@@ -3,7 +3,8 @@
 use overlay_wire::kubernetes::EndpointState::{NotReady, Ready, Terminating};
 use overlay_wire::kubernetes::ServiceProtocol::{self, Tcp, Udp};
 use overlay_wire::kubernetes::{
-    Cluster, Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Position, Service, TableChanges, TrafficPolicy,
+    ClusterInfo, Endpoint, EndpointSlice, EndpointState, KubernetesPort, Service, SyncPosition, TableChanges,
+    TopologyHint, TopologyHints, TrafficPolicy,
 };
 use proptest::prelude::*;
 
@@ -11,8 +12,8 @@ use super::*;
 
 const WEB: &str = "shop/web";
 
-fn port(protocol: ServiceProtocol, port: u16) -> Port {
-    Port { name: protocol.name().to_owned(), protocol, port }
+fn port(protocol: ServiceProtocol, port: u16) -> KubernetesPort {
+    KubernetesPort { name: protocol.name().to_owned(), protocol, port }
 }
 
 fn service(internal_traffic: TrafficPolicy) -> Service {
@@ -27,7 +28,7 @@ fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
         state,
         is_local: last < 10,
         pod: None,
-        hints: Hints::default(),
+        hints: TopologyHints::default(),
     };
     let ports = vec![port(Tcp, 8080), port(Udp, 8053)];
     EndpointSlice { service: service.to_owned(), ports, endpoints: endpoints.iter().map(endpoint).collect() }
@@ -35,7 +36,7 @@ fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
 
 fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
     TableChanges {
-        cluster: Some(Cluster { service_ranges: vec!["10.96.0.0/12".parse().unwrap()], ..Cluster::default() }),
+        cluster: Some(ClusterInfo { service_ranges: vec!["10.96.0.0/12".parse().unwrap()], ..ClusterInfo::default() }),
         services: [(WEB.to_owned(), Some(service(policy)))].into(),
         slices: slices.into_iter().enumerate().map(|(at, slice)| (format!("shop/web-{at}"), Some(slice))).collect(),
         ..TableChanges::default()
@@ -61,8 +62,8 @@ fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: ServiceP
     shown.collect::<Vec<_>>().join(" ")
 }
 
-fn at(session: u64, number: u64) -> Position {
-    Position { session, number }
+fn at(session: u64, number: u64) -> SyncPosition {
+    SyncPosition { session, number }
 }
 
 #[test]
@@ -89,11 +90,11 @@ fn hinted(policy: TrafficPolicy, states: [EndpointState; 3], letters: [&str; 3],
     let mut slice = slice(WEB, &[(1, states[0]), (11, states[1]), (12, states[2])]);
     for (endpoint, letters) in slice.endpoints.iter_mut().zip(letters) {
         let hint = |at: usize| match &letters[at..=at] {
-            "h" => Some(Hint::Here),
-            "e" => Some(Hint::Elsewhere),
+            "h" => Some(TopologyHint::Here),
+            "e" => Some(TopologyHint::Elsewhere),
             _ => None,
         };
-        endpoint.hints = Hints { node: hint(0), zone: hint(1) };
+        endpoint.hints = TopologyHints { node: hint(0), zone: hint(1) };
     }
     targets(policy, vec![slice], protocol).replace(":8080", "").replace(":8053", "")
 }

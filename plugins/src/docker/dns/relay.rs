@@ -15,7 +15,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use overlay_resolver::client::{is_truncated, over_stream, read_message, write_message};
 use overlay_wire::Prefix;
-use overlay_wire::dns_relay::{self, Handling, PlainQuery, RelayedLink};
+use overlay_wire::dns_relay::{self, DnsRelayAction, PlainQuery, RelayedLink};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, OnceCell, Semaphore};
@@ -215,12 +215,12 @@ impl DnsRelay {
             Some(response) = meanwhile, if !is_guarded => return Some(response),
         };
         let mut response = match of_daemon {
-            Ok((Handling::PassOn, response)) => response,
-            Ok((Handling::AskEngine, _)) => return docker().await.inspect(|it| self.report(&plain, it)),
+            Ok((DnsRelayAction::PassOn, response)) => response,
+            Ok((DnsRelayAction::AskEngine, _)) => return docker().await.inspect(|it| self.report(&plain, it)),
             // Docker would pass a name that it does not know on to the outside. Beside the overlay, it filters nothing anyway.
-            Ok((Handling::AskForNeighbour, _)) if self.has_other_networks() => return docker().await,
-            Ok((Handling::AskForNeighbour, _)) => return Some(plain.failure(NXDOMAIN)),
-            Ok((Handling::Repeat, _)) | Err(_) => return Some(plain.failure(SERVFAIL)),
+            Ok((DnsRelayAction::AskForNeighbour, _)) if self.has_other_networks() => return docker().await,
+            Ok((DnsRelayAction::AskForNeighbour, _)) => return Some(plain.failure(NXDOMAIN)),
+            Ok((DnsRelayAction::Repeat, _)) | Err(_) => return Some(plain.failure(SERVFAIL)),
         };
 
         // A neighbour that only Docker knows comes before a container of another host.
@@ -305,7 +305,7 @@ impl OverlayResolver {
     }
 
     /// Asks until the daemon is sure. `delayed` is notified if that takes a while.
-    async fn ask(&self, query: &[u8], transport: QueryTransport, delayed: &Notify) -> (Handling, Vec<u8>) {
+    async fn ask(&self, query: &[u8], transport: QueryTransport, delayed: &Notify) -> (DnsRelayAction, Vec<u8>) {
         if self.is_silent.load(Relaxed) {
             delayed.notify_one();
         }
@@ -314,7 +314,7 @@ impl OverlayResolver {
         loop {
             let server = *self.server.lock();
             match server {
-                DaemonDns::Off => return (Handling::AskEngine, Vec::new()),
+                DaemonDns::Off => return (DnsRelayAction::AskEngine, Vec::new()),
                 DaemonDns::Unknown => {}
                 DaemonDns::At(address) => {
                     attempts.push(self.ask_once((address, RESOLVER.port()).into(), query, transport))
@@ -325,10 +325,10 @@ impl OverlayResolver {
             let has_waited = ended.is_err();
             let response = ended.ok().flatten().flatten();
             self.is_silent.store(response.is_none(), Relaxed);
-            match response.map(|mut response| (Handling::take(&mut response), response)) {
-                Some((Handling::Repeat, _)) => {}
+            match response.map(|mut response| (DnsRelayAction::take(&mut response), response)) {
+                Some((DnsRelayAction::Repeat, _)) => {}
                 // The name may be that of a container which has just started.
-                Some((Handling::AskForNeighbour, _)) if self.lags() => {}
+                Some((DnsRelayAction::AskForNeighbour, _)) if self.lags() => {}
                 Some(answered) => return answered,
                 // The kernel would go on leading this socket to the port of the daemon's last run.
                 None => *self.client.lock() = None,

@@ -123,7 +123,7 @@ async fn each_provider_adds_and_removes_only_its_own_value() {
 #[tokio::test(start_paused = true)]
 async fn raw_webhook_gets_the_challenge() {
     let mut host = Host::new(&format!("{WEBHOOK}\nHTTPREQ_MODE=RAW"));
-    host.settings.dns_delay = Some(Span::ZERO);
+    host.settings.dns_delay = Some(TimeSpan::ZERO);
     host.present().await.unwrap();
     host.assert_clean_after(2 * TICK).await;
 
@@ -167,7 +167,7 @@ async fn slow_server_is_awaited_until_the_timeout() {
     assert!(matches!(host.present().await, Err(DnsError::NotVisible { servers, .. }) if servers == "ns2.test"));
     host.assert_clean_after(2 * TICK).await;
 
-    host.settings.dns_timeout = Some(Span::from_secs(600));
+    host.settings.dns_timeout = Some(TimeSpan::from_secs(600));
     let started = Instant::now();
     host.present().await.unwrap();
     assert!((180..195).contains(&started.elapsed().as_secs()));
@@ -199,7 +199,7 @@ async fn intercepted_port_53_is_explained_and_the_advice_works() {
     }
     assert!(host.present().await.unwrap_err().advice().contains("acme.dns_delay"));
 
-    host.settings.dns_delay = Some(Span::from_secs(90));
+    host.settings.dns_delay = Some(TimeSpan::from_secs(90));
     let started = Instant::now();
     host.present().await.unwrap();
     assert_eq!(started.elapsed().as_secs(), 90);

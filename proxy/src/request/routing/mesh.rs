@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_routes::access::{self, AccessVerdict};
 use overlay_routes::normalise::{CheckedRequest, PathForm};
 use overlay_routes::{Reason, forwarded};
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 
 use crate::observe::ProxyEvent;
 use crate::request::caller::CallerConnection;
@@ -55,7 +55,7 @@ pub(super) fn route(
     let paths = tables.settings.normalise_paths;
     check_policy(context, &resolved, &mut checked, paths)?;
     let rule_index = choose_rule(context, compiled, &mut checked, paths)?;
-    if resolved.ticket.side == Side::Client {
+    if resolved.ticket.side == MeshSide::Client {
         context.record.describe(|line| line.rule = Some(compiled.site.rule_name(rule_index)));
     }
 
@@ -73,7 +73,7 @@ fn choose_site<'a>(
         caller.permit.end_connection();
     }
 
-    if resolved.ticket.side == Side::Server {
+    if resolved.ticket.side == MeshSide::Server {
         if info.checks.is_empty() {
             caller.permit.end_connection();
         }

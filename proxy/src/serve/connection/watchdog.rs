@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::clock::now_ms;
@@ -151,8 +151,9 @@ impl<'a> ConnectionWatchdog<'a> {
 }
 
 /// Whether the service that a connection has called needs the proxy no longer.
-pub(in crate::serve) fn has_left_mesh(shared: &SharedState, side: Side, called: SocketAddr) -> bool {
-    side == Side::Client && shared.tables.load().mesh.frontends.get(&called).is_none_or(|frontend| frontend.is_ending())
+pub(in crate::serve) fn has_left_mesh(shared: &SharedState, side: MeshSide, called: SocketAddr) -> bool {
+    side == MeshSide::Client
+        && shared.tables.load().mesh.frontends.get(&called).is_none_or(|frontend| frontend.is_ending())
 }
 
 fn restart(mut timer: Pin<&mut Sleep>, context: &mut Context<'_>) {

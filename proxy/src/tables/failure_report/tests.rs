@@ -1,7 +1,7 @@
 //! The failures that are reported, and how they end.
 
 use overlay_control::api::UpstreamFailure;
-use overlay_wire::mesh::Side;
+use overlay_wire::mesh::MeshSide;
 
 use super::FailureReport;
 use crate::clock::now_ms;
@@ -94,7 +94,7 @@ async fn failure_on_the_servers_side_outlasts_its_ticket() {
 
     for (behaviour, expected) in [("garbage", 1), ("200", 0)] {
         backend.behave(behaviour);
-        proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, Vec::new()).request("GET web", &[]).await;
+        proxy.connect_by_ticket(MeshSide::Server, CLIENT, backend.address, Vec::new()).request("GET web", &[]).await;
         sleep_secs(10).await;
         proxy.sweep().await;
         assert_eq!(failures(&proxy).len(), expected);

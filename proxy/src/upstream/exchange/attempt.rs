@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::upstream::DrainLimits;
 use overlay_routes::Reason;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use tokio::time::{Instant, sleep_until};
 
 use super::failure::{AttemptFailure, AttemptResult};
@@ -44,7 +44,7 @@ pub(super) async fn run(attempt: &CallAttempt<'_>, lease: &mut InstanceLease) ->
             }
 
             let drain_limits = drain_limits
-                .get_or_insert_with(|| DrainLimits::new(&instance, call.rule.drain_timeout.map(Span::duration)));
+                .get_or_insert_with(|| DrainLimits::new(&instance, call.rule.drain_timeout.map(TimeSpan::duration)));
             let active = call.content.progress().map_or(began, |progress| progress.last_read);
             if !instance.may_be_running.load(Relaxed) || drain_limits.deadline(active) <= Instant::now() {
                 break attempt.fail(AttemptFailure::Stale, "the instance has ended");

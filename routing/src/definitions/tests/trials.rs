@@ -1,6 +1,6 @@
 //! Trials that meet other changes, and each other.
 
-use overlay_wire::definition::{Branch, Version};
+use overlay_wire::definition::{DefinitionVersion, VersionBranch};
 
 use super::*;
 
@@ -10,7 +10,7 @@ impl Host {
     fn try_out(&mut self, text: &str, until_ms: u64, now_ms: u64) -> Arc<DefinitionEntry> {
         let current = self.replica.definitions().current(&site());
         let before = current.and_then(|entry| entry.text_at(u64::MAX)).map(str::to_owned);
-        self.put(site(), Content { trial: Some(Trial { until_ms, before }), ..content(text) }, now_ms)
+        self.put(site(), Content { trial: Some(EntryTrial { until_ms, before }), ..content(text) }, now_ms)
     }
 
     fn end(&mut self, tried: &DefinitionEntry, verdict: TrialVerdict, now_ms: u64) -> Arc<DefinitionEntry> {
@@ -69,10 +69,13 @@ fn rollback_does_not_either() {
 fn nor_does_a_trial_of_an_older_release() {
     let (mut host, removal) = partition();
     let base = host.replica.definitions().current(&site()).unwrap().version().clone();
-    let version = Version {
+    let version = DefinitionVersion {
         rank: 3,
-        content: Content { trial: Some(Trial { until_ms: END_MS, before: base.content.text.clone() }), ..content("x") },
-        history: vec![Branch { length: 2, ..base.history[0] }],
+        content: Content {
+            trial: Some(EntryTrial { until_ms: END_MS, before: base.content.text.clone() }),
+            ..content("x")
+        },
+        history: vec![VersionBranch { length: 2, ..base.history[0] }],
         ..base
     };
     host.replica.merge([Arc::new(signing_key(&host.identity).sign(version, 3)), removal]);
@@ -171,7 +174,7 @@ fn trial_that_is_taken_back_wins_a_tie_only_if_its_base_would() {
 
 #[test]
 fn so_does_a_trial_of_the_policy_and_its_rollback() {
-    let key = Key::new(Kind::POLICY, "");
+    let key = DefinitionId::new(DefinitionKind::POLICY, "");
     let policy = |hash: &str, rest| content(&format!("{}\noverlay policy 1\nmade apply\n{rest}", hash.repeat(64)));
     let lasting = |hash| policy(hash, "rules 0\n\n");
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
+use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::certificate_body;
-use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
+use overlay_wire::membership::{IssuerBody, RegrantRequest, SignedCertificate};
 
 use crate::definitions::DefinitionEditor;
 use crate::gossip::config::GossipError;
@@ -171,7 +171,7 @@ impl Gossip {
         if member == self.local.host {
             self.handle_certificate(nonce, certificate, now);
         } else {
-            self.transport.send(member, &Message::Certificate { nonce, certificate: Box::new(certificate) });
+            self.transport.send(member, &GossipMessage::Certificate { nonce, certificate: Box::new(certificate) });
         }
     }
 
@@ -274,7 +274,7 @@ impl Gossip {
 
     /// Asks an issuer to change a member's grants. Returns `false` if no suitable issuer is reachable. Each `attempt`
     /// goes to the next issuer.
-    pub fn request_regrant(&mut self, request: Regrant, attempt: usize) -> bool {
+    pub fn request_regrant(&mut self, request: RegrantRequest, attempt: usize) -> bool {
         reissued::request_regrant(&mut self.transport, &self.store, request, attempt)
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::definition::message::DefinitionMessage;
-use overlay_wire::definition::{Author, Key};
+use overlay_wire::definition::{DefinitionId, VersionAuthor};
 
 use crate::definitions::{
     DefinitionEdit, DefinitionEntry, DefinitionSigner, DefinitionSigners, Definitions, EditError, SignerScope,
@@ -96,7 +96,7 @@ impl Gossip {
         now_ms: u64,
     ) -> Result<Vec<Arc<DefinitionEntry>>, EditError> {
         self.refresh_signers();
-        let author = Author { host: self.local.host, name: self.publisher.own().name.clone() };
+        let author = VersionAuthor { host: self.local.host, name: self.publisher.own().name.clone() };
         let replica = &self.replication.replica;
 
         let rng = &mut self.transport.rng;
@@ -145,7 +145,7 @@ impl Gossip {
     }
 
     /// Drops such versions on this host, which then has those of the other members.
-    pub fn discard_unconfirmed(&mut self, keys: &[Key], now: Instant) {
+    pub fn discard_unconfirmed(&mut self, keys: &[DefinitionId], now: Instant) {
         for key in keys {
             self.replication.replica.discard_unsigned(key);
         }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::chunks::Placed;
-use overlay_wire::gossip::document::{ChunkMessage, Shards};
+use overlay_wire::gossip::chunks::ChunkPlacement;
+use overlay_wire::gossip::document::{ChunkMessage, ShardLimits};
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 
 use crate::gossip::documents::{self, MissingDocument, document_key};
@@ -41,7 +41,7 @@ impl Gossip {
         let too_old = self.transport.peers.keys().copied().filter(is_old).collect();
         let mut left_out: BTreeMap<RecordKind, usize> =
             self.shards.iter().filter(|(_, it)| it.left_out > 0).map(|(kind, it)| (*kind, it.left_out)).collect();
-        for key in self.publisher.displaced(&self.store).filter(|key| Shards::of(key.kind).is_none()) {
+        for key in self.publisher.displaced(&self.store).filter(|key| ShardLimits::of(key.kind).is_none()) {
             *left_out.entry(key.kind).or_default() += 1;
         }
         GossipShortfalls { left_out, in_documents, too_old, missing: self.documents.missing().collect() }
@@ -54,9 +54,14 @@ impl Gossip {
     }
 
     /// Publishes the shards of one kind, except empty ones that never existed. Returns the records that changed.
-    pub(super) fn publish_shards(&mut self, kind: RecordKind, placed: Placed<Vec<u8>>, now: Instant) -> Vec<Record> {
+    pub(super) fn publish_shards(
+        &mut self,
+        kind: RecordKind,
+        placed: ChunkPlacement<Vec<u8>>,
+        now: Instant,
+    ) -> Vec<Record> {
         let mut changed = Vec::new();
-        for shard in 0..Shards::of(kind).map_or(0, |most| most.in_records) {
+        for shard in 0..ShardLimits::of(kind).map_or(0, |most| most.in_records) {
             let key = RecordKey { shard: shard as u16, ..self.local.key(kind) };
             let body = placed.pieces.get(shard).cloned().unwrap_or_default();
             changed.extend(self.publish_unless_unused(key, body, now));
@@ -68,7 +73,12 @@ impl Gossip {
     }
 
     /// Like [`Self::publish_shards`], and sends the changes to a few members at once.
-    pub(super) fn push_shards(&mut self, kind: RecordKind, placed: Placed<Vec<u8>>, now: Instant) -> Vec<Record> {
+    pub(super) fn push_shards(
+        &mut self,
+        kind: RecordKind,
+        placed: ChunkPlacement<Vec<u8>>,
+        now: Instant,
+    ) -> Vec<Record> {
         let changed = self.publish_shards(kind, placed, now);
         labels::send_at_once(&mut self.transport, &changed);
         changed

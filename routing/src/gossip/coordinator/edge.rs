@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::edge::Table;
+use overlay_wire::gossip::edge::PublishedTable;
 
 use crate::gossip::Gossip;
 use crate::gossip::transport::record_messages;
@@ -12,7 +12,7 @@ use crate::gossip::transport::record_messages;
 impl Gossip {
     /// Publishes one of this host's tables, and sends what has changed straight to the members that wait for it. Returns how many
     /// entries did not fit.
-    pub fn publish_table<T: Table>(
+    pub fn publish_table<T: PublishedTable>(
         &mut self,
         entries: &BTreeMap<T::Key, T::Value>,
         waiting: &[HostId],
@@ -29,7 +29,7 @@ impl Gossip {
 
     /// A table as a member has published it. Nothing in it has been checked against the member's rights.
     #[must_use]
-    pub fn table_of<T: Table>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
+    pub fn table_of<T: PublishedTable>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
         self.store.table::<T>(member)
     }
 }

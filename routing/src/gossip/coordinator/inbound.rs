@@ -6,7 +6,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::message::DIGEST_BUCKETS;
-use overlay_wire::gossip::{Message, PlainStatus, RecordKind};
+use overlay_wire::gossip::{GossipMessage, PlainStatus, RecordKind};
 use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
 use crate::crypto::SealedPayload;
@@ -62,15 +62,15 @@ impl Gossip {
     pub(super) fn handle_sealed(&mut self, from: DatagramPath, tag: [u8; 8], sealed: &SealedPayload<'_>, now: Instant) {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
         self.follow_older_member(host, now);
-        let message = Message::decode(&opened.message);
+        let message = GossipMessage::decode(&opened.message);
         if let DatagramPath::Direct(from) = from {
             self.transport.heard_from(host, from, now);
             // Path probes and their answers test a path other than the one in use.
-            let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
+            let moves = !matches!(message, Ok(GossipMessage::PathProbe { .. } | GossipMessage::PathAck { .. }));
             if opened.is_newest && moves {
                 paths::follow(&mut self.transport, host, from, now);
             }
-            if matches!(message, Ok(Message::Probe { .. } | Message::PathProbe { .. })) {
+            if matches!(message, Ok(GossipMessage::Probe { .. } | GossipMessage::PathProbe { .. })) {
                 punch::handle_direct_datagram(&mut self.transport, host, from, now);
             }
         }
@@ -84,73 +84,73 @@ impl Gossip {
         &mut self,
         host: HostId,
         from: DatagramPath,
-        message: Message,
+        message: GossipMessage,
         datagram_bytes: usize,
         now: Instant,
     ) {
-        let is_answer = matches!(message, Message::Ack { .. } | Message::PathAck { .. });
+        let is_answer = matches!(message, GossipMessage::Ack { .. } | GossipMessage::PathAck { .. });
         let transport = &mut self.transport;
         match message {
-            Message::Probe { nonce, plain } => detect::handle_probe(transport, host, from, nonce, plain),
-            Message::Ack { nonce, plain, observed } => self.handle_ack(host, from, nonce, plain, observed, now),
-            Message::IndirectProbe { nonce, target } => {
+            GossipMessage::Probe { nonce, plain } => detect::handle_probe(transport, host, from, nonce, plain),
+            GossipMessage::Ack { nonce, plain, observed } => self.handle_ack(host, from, nonce, plain, observed, now),
+            GossipMessage::IndirectProbe { nonce, target } => {
                 self.detector.handle_indirect_probe(transport, host, nonce, target, now)
             }
-            Message::IndirectAck { nonce, target } => {
+            GossipMessage::IndirectAck { nonce, target } => {
                 detect::handle_indirect_ack(&mut transport.peers, host, nonce, target)
             }
-            Message::Digest(hashes) => self.handle_digest(host, &hashes, now),
-            Message::Versions { bucket, after, through, entries } => {
+            GossipMessage::Digest(hashes) => self.handle_digest(host, &hashes, now),
+            GossipMessage::Versions { bucket, after, through, entries } => {
                 let list = VersionList { bucket, after, through, entries };
                 spread::handle_versions(transport, &self.store, &self.trust, host, &list, now);
             }
-            Message::Want(keys) => spread::handle_want(transport, &self.store, host, &keys, now),
-            Message::Records(records) => {
+            GossipMessage::Want(keys) => spread::handle_want(transport, &self.store, host, &keys, now),
+            GossipMessage::Records(records) => {
                 records.into_iter().for_each(|record| self.accept_record(record, now));
             }
-            Message::Suspect { host: suspect } => detect::handle_suspect(transport, suspect, now),
-            Message::Leave => {
+            GossipMessage::Suspect { host: suspect } => detect::handle_suspect(transport, suspect, now),
+            GossipMessage::Leave => {
                 transport.member_down(host, DownReason::Left, now);
                 return;
             }
-            Message::VerdictRequest { .. } => self.handle_verdict_request(host, now),
-            Message::Verdicts { version, entries } => {
+            GossipMessage::VerdictRequest { .. } => self.handle_verdict_request(host, now),
+            GossipMessage::Verdicts { version, entries } => {
                 self.verdicts.handle_verdicts(transport, &self.store, host, version, entries, now)
             }
-            Message::ClockRequest { nonce } => transport.outbox.emit(GossipEvent::ClockAsked { host, nonce }),
-            Message::Clock { nonce, unix_ms } => {
+            GossipMessage::ClockRequest { nonce } => transport.outbox.emit(GossipEvent::ClockAsked { host, nonce }),
+            GossipMessage::Clock { nonce, unix_ms } => {
                 if self.queries.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now) {
                     self.trust.clock.handle_answer(host, unix_ms / 1000, now);
                 }
             }
-            Message::TraceRequest { nonce, packet } => {
+            GossipMessage::TraceRequest { nonce, packet } => {
                 transport.outbox.emit(GossipEvent::TraceAsked { host, nonce, packet })
             }
-            Message::Trace { nonce, answer } => {
+            GossipMessage::Trace { nonce, answer } => {
                 self.queries.handle_trace(&mut transport.outbox, host, nonce, answer, now)
             }
-            Message::Query(message) => transport.outbox.emit(GossipEvent::Query { host, message }),
-            Message::CertificateRequest { nonce } => {
+            GossipMessage::Query(message) => transport.outbox.emit(GossipEvent::Query { host, message }),
+            GossipMessage::CertificateRequest { nonce } => {
                 let (sources, outbox) = sources::split(transport, &self.store, &self.publisher, &self.trust);
                 self.issuer.handle_certificate_request(sources, outbox, host, nonce, now);
             }
-            Message::Regrant(request) => {
+            GossipMessage::Regrant(request) => {
                 self.issuer.handle_regrant(&transport.peers, &mut transport.outbox, host, request, now)
             }
-            Message::Labels(message) => self.handle_label_message(host, message, now),
-            Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
-            Message::Pieces(message) => self.handle_chunk_message(host, message, now),
-            Message::Definitions(message) => {
+            GossipMessage::Labels(message) => self.handle_label_message(host, message, now),
+            GossipMessage::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
+            GossipMessage::Pieces(message) => self.handle_chunk_message(host, message, now),
+            GossipMessage::Definitions(message) => {
                 if self.handle_definition_message(host, message, now) == DatagramBudget::Transfer
                     && let Some(peer) = self.transport.peers.get_mut(&host)
                 {
                     peer.bucket.refund(datagram_bytes as u64);
                 }
             }
-            Message::PathProbe { nonce } => self.handle_path_probe(host, from, nonce, now),
-            Message::PathAck { nonce, observed } => self.handle_path_ack(host, from, (nonce, observed), now),
-            Message::Reach(message) => self.handle_reach_message(host, message, now),
-            Message::Certificate { nonce, certificate } => self.handle_certificate(nonce, *certificate, now),
+            GossipMessage::PathProbe { nonce } => self.handle_path_probe(host, from, nonce, now),
+            GossipMessage::PathAck { nonce, observed } => self.handle_path_ack(host, from, (nonce, observed), now),
+            GossipMessage::Reach(message) => self.handle_reach_message(host, message, now),
+            GossipMessage::Certificate { nonce, certificate } => self.handle_certificate(nonce, *certificate, now),
         }
         if !is_answer {
             self.transport.prompt_probe(host, now);

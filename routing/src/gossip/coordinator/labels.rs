@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::Identities as Published;
+use overlay_wire::gossip::identities::LabelsByAddress as Published;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
-use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
+use overlay_wire::gossip::{GossipMessage, LabelMessage, LabelSet, RecordKind};
 
 use crate::address_labels::AddressLabels;
 use crate::gossip::remainders::MoreLabels;
@@ -30,7 +30,7 @@ impl Gossip {
 
     /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
     /// not fit.
-    pub fn publish_labels<L: Clone + Into<Arc<Labels>>>(
+    pub fn publish_labels<L: Clone + Into<Arc<LabelSet>>>(
         &mut self,
         identities: &BTreeMap<IpAddr, L>,
         now: Instant,
@@ -100,10 +100,10 @@ impl Gossip {
 
     /// Asks all members that share labels on request for their addresses with these labels, without retries. Returns how many members were
     /// asked.
-    pub fn search_labels(&mut self, labels: &Labels) -> usize {
+    pub fn search_labels(&mut self, labels: &LabelSet) -> usize {
         let reachable = self.transport.peers.values().filter(|peer| peer.state.is_reachable());
         let asked: Vec<HostId> = reachable.map(|peer| peer.host).filter(|host| self.shares_on_request(*host)).collect();
-        let message = Message::Labels(LabelMessage::Search(labels.clone()));
+        let message = GossipMessage::Labels(LabelMessage::Search(labels.clone()));
         asked.iter().for_each(|host| self.transport.send(*host, &message));
         asked.len()
     }
@@ -140,7 +140,7 @@ impl Gossip {
                 self.subscriptions.subscribe(transport, own, host, &Vec::from_iter(addresses), now);
             }
             LabelMessage::Search(selector) => {
-                let carries = |labels: &Labels| selector.iter().all(|(key, value)| labels.get(key) == Some(value));
+                let carries = |labels: &LabelSet| selector.iter().all(|(key, value)| labels.get(key) == Some(value));
                 let found = own.iter().filter(|(_, labels)| carries(labels)).map(|(address, _)| *address);
                 self.subscriptions.subscribe(transport, own, host, &found.take(MAX_ADDRESSES).collect::<Vec<_>>(), now);
             }
@@ -184,7 +184,7 @@ impl Gossip {
         }
     }
 
-    pub(super) fn receive_labels(&mut self, host: HostId, entries: BTreeMap<IpAddr, Option<Labels>>) {
+    pub(super) fn receive_labels(&mut self, host: HostId, entries: BTreeMap<IpAddr, Option<LabelSet>>) {
         let rib = Arc::clone(self.tables.rib());
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if let Some(peer) = sources.peers.get(&host) {

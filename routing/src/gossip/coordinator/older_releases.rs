@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::definition::Author;
+use overlay_wire::definition::VersionAuthor;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::gossip::chunks::Placed;
+use overlay_wire::gossip::chunks::ChunkPlacement;
 
 use crate::definitions::ImportedVersion;
 use crate::gossip::Gossip;
@@ -80,7 +80,7 @@ impl Gossip {
         }
 
         let pieces = older_releases::bodies(revision, text)?;
-        self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
+        self.publish_shards(RecordKind::POLICY, ChunkPlacement { pieces, left_out: 0 }, now);
         self.refresh_policy();
         self.rebuild_tables();
         Ok(stored::policy_hash(text))
@@ -116,7 +116,7 @@ impl Gossip {
             None if policy.author == self.local.host => self.publisher.own().name.clone(),
             None => policy.author.to_string(),
         };
-        let author = Author { host: policy.author, name };
+        let author = VersionAuthor { host: policy.author, name };
         let import = ImportedVersion {
             key: stored::key(),
             rank: policy.revision,
@@ -140,7 +140,7 @@ impl Gossip {
         if saved.is_none_or(|saved| saved.revision != policy.revision || saved.hash != policy.hash)
             && let Ok(pieces) = older_releases::bodies(policy.revision, &policy.text)
         {
-            self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
+            self.publish_shards(RecordKind::POLICY, ChunkPlacement { pieces, left_out: 0 }, now);
         }
         self.policy.is_mirrored = true;
     }

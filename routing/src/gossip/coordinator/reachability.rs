@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_wire::gossip::{Message, PlainStatus, QueryMessage, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{GossipMessage, PlainStatus, QueryMessage, TraceAnswer, TracedPacket};
 use overlay_wire::{HostId, Prefix};
 
 use crate::gossip::indirect_state::ProbeGoal;
@@ -29,7 +29,7 @@ impl Gossip {
     pub fn leave(&mut self, _now: Instant) {
         let hosts: Vec<HostId> =
             self.transport.peers.values().filter(|peer| peer.state.is_reachable()).map(|peer| peer.host).collect();
-        hosts.into_iter().for_each(|host| self.transport.send(host, &Message::Leave));
+        hosts.into_iter().for_each(|host| self.transport.send(host, &GossipMessage::Leave));
     }
 
     /// Sets the endpoints of certified members, as `endpoint` does for configured ones. Members that do not answer are
@@ -72,7 +72,7 @@ impl Gossip {
 
     /// Sends a member a query or a chunk of an answer, once. The caller matches them, and repeats what is lost.
     pub fn send_query(&mut self, member: HostId, message: QueryMessage) {
-        self.transport.send(member, &Message::Query(message));
+        self.transport.send(member, &GossipMessage::Query(message));
     }
 
     /// Gives a member back the budget for a chunk of an answer that this host has asked for. The requester sets the pace of those.
@@ -86,14 +86,14 @@ impl Gossip {
     ///
     /// [`GossipEvent::TraceAsked`]: crate::gossip::GossipEvent::TraceAsked
     pub fn tell_trace(&mut self, member: HostId, nonce: u64, answer: TraceAnswer) {
-        self.transport.send(member, &Message::Trace { nonce, answer });
+        self.transport.send(member, &GossipMessage::Trace { nonce, answer });
     }
 
     /// Answers [`GossipEvent::ClockAsked`] with this host's wall clock, in milliseconds since 1970.
     ///
     /// [`GossipEvent::ClockAsked`]: crate::gossip::GossipEvent::ClockAsked
     pub fn answer_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
-        self.transport.send(member, &Message::Clock { nonce, unix_ms });
+        self.transport.send(member, &GossipMessage::Clock { nonce, unix_ms });
     }
 
     /// Sets this host's local addresses, and whether to publish other addresses at which members see it. Reports from

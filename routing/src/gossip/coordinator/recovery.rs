@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
-use overlay_wire::membership::{CaId, Rights};
+use overlay_wire::membership::{CaId, MemberRights};
 
 use crate::gossip::Gossip;
 use crate::gossip::peer::Peer;
@@ -169,7 +169,8 @@ impl Gossip {
         }
         self.trust.begin_history(now);
 
-        let is_issuer = self.trust.certificate().is_some_and(|own| own.certificate.rights.contains(Rights::ISSUER));
+        let is_issuer =
+            self.trust.certificate().is_some_and(|own| own.certificate.rights.contains(MemberRights::ISSUER));
         let body = encode_records(self.trust.recovery().chain());
         if is_issuer && !body.is_empty() {
             self.publish(self.local.key(RecordKind::RECOVERY), body, now);
@@ -214,5 +215,5 @@ impl Gossip {
 }
 
 fn may_announce(peer: &Peer) -> bool {
-    peer.authority.has(Rights::ISSUER) && peer.cert_status == CertificateStatus::Full
+    peer.authority.has(MemberRights::ISSUER) && peer.cert_status == CertificateStatus::Full
 }

@@ -9,7 +9,7 @@ use overlay_wire::gossip::envelope::{Envelope, JOIN_HEADER_BYTES, MAX_DATAGRAM_B
 use overlay_wire::gossip::reach::{ReachBody, ReachMessage};
 use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
-use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId, parse_hello};
+use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId, StreamId, parse_hello};
 
 use crate::crypto::SealedPayload;
 use crate::gossip::indirect_state::{DatagramPath, IndirectPath};
@@ -91,7 +91,7 @@ impl Gossip {
             self.transport.outbox.counters.malformed += 1;
             return;
         };
-        if header.leg == Leg::ToRelay {
+        if header.leg == RelayLeg::ToRelay {
             return self.transport.relay(from, &header, inner, now);
         }
         let transport = &self.transport;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use overlay_wire::gossip::chunks::Placed;
-use overlay_wire::gossip::document::Shards;
+use overlay_wire::gossip::chunks::ChunkPlacement;
+use overlay_wire::gossip::document::ShardLimits;
 use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
@@ -139,14 +139,14 @@ impl Gossip {
     fn adopt_shards(&mut self) {
         let own = self.local.host;
         let kinds: BTreeSet<RecordKind> = self.store.of_owner(own).map(|record| record.key.kind).collect();
-        let is_new = |kind: &RecordKind| Shards::of(*kind).is_some() && !self.shards.contains_key(kind);
+        let is_new = |kind: &RecordKind| ShardLimits::of(*kind).is_some() && !self.shards.contains_key(kind);
         for kind in kinds.into_iter().filter(is_new).collect::<Vec<_>>() {
             let mut pieces = Vec::new();
             for record in self.store.of_kind(own, kind) {
                 pieces.resize(record.key.shard.into(), Vec::new());
                 pieces.push(record.body.clone());
             }
-            self.shards.insert(kind, Placed { pieces, left_out: 0 });
+            self.shards.insert(kind, ChunkPlacement { pieces, left_out: 0 });
             match kind {
                 RecordKind::IDENTITIES => self.sharing.label_chunks = self.own_shards(kind, IdentitiesBody::decode),
                 RecordKind::NAMES | RecordKind::DOTTED_NAMES => {

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_wire::gossip::Message;
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_PODS;
-use overlay_wire::gossip::pod_message::{Occasion, PodMessage};
+use overlay_wire::gossip::pod_message::{PodMessage, SendReason};
 use overlay_wire::kubernetes::policy::Workload;
 use overlay_wire::{HostId, Prefix};
 
@@ -199,8 +199,8 @@ impl PodExchange {
                     }
                 }
                 self.subscriptions.handle_answer(host, &addresses);
-                if occasion == Occasion::Update && !addresses.is_empty() {
-                    transport.send(host, &Message::Pods(PodMessage::Ack { version, addresses }));
+                if occasion == SendReason::Update && !addresses.is_empty() {
+                    transport.send(host, &GossipMessage::Pods(PodMessage::Ack { version, addresses }));
                 }
                 self.report(&mut transport.outbox);
             }
@@ -281,7 +281,7 @@ impl PodExchange {
             }
         }
         if self.own.is_published() && self.subscriptions.enrol(&self.own, member, addresses) {
-            self.own.send(transport, member, Occasion::Answer, self.subscriptions.version(), addresses, now);
+            self.own.send(transport, member, SendReason::Answer, self.subscriptions.version(), addresses, now);
         }
     }
 

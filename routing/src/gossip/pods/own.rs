@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::Message;
-use overlay_wire::gossip::pod_message::{Occasion, PodMessage, PodRecordChunk};
+use overlay_wire::gossip::GossipMessage;
+use overlay_wire::gossip::pod_message::{PodMessage, PodRecordChunk, SendReason};
 use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, encode_workload};
 use overlay_wire::kubernetes::policy::Workload;
 
@@ -76,7 +76,7 @@ impl OwnPodRecords {
         &self,
         transport: &mut GossipTransport,
         member: HostId,
-        occasion: Occasion,
+        occasion: SendReason,
         version: u64,
         addresses: &[IpAddr],
         now: Instant,
@@ -95,7 +95,7 @@ impl OwnPodRecords {
             chunks.extend(signed.cloned().unwrap_or_else(|| self.sign(*address, Vec::new())));
         }
         for message in PodMessage::records(occasion, version, chunks) {
-            transport.send(member, &Message::Pods(message));
+            transport.send(member, &GossipMessage::Pods(message));
         }
     }
 
@@ -120,8 +120,8 @@ impl SubscriptionTopic for OwnPodRecords {
         self.records.contains_key(address)
     }
 
-    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message {
-        Message::Pods(PodMessage::Request(addresses))
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> GossipMessage {
+        GossipMessage::Pods(PodMessage::Request(addresses))
     }
 
     fn send_updates(
@@ -132,6 +132,6 @@ impl SubscriptionTopic for OwnPodRecords {
         list: &[IpAddr],
         now: Instant,
     ) {
-        self.send(transport, member, Occasion::Update, version, list, now);
+        self.send(transport, member, SendReason::Update, version, list, now);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply};
+use overlay_wire::definition::message::{DefinitionMessage, OfferAck, OfferReply};
 use rand_core::RngCore as _;
 
 use super::puller::MergedOffer;
@@ -91,7 +91,7 @@ impl DeliveryTracker {
 
         let count = self.pending.len().min(BATCH_SIZE);
         for host in self.pending.range(..count) {
-            offer(transport, replica, *host, Reply::Receipt(self.number));
+            offer(transport, replica, *host, OfferReply::Receipt(self.number));
         }
         self.pending.rotate_left(count);
         self.next_batch = Some(now + BATCH_INTERVAL);

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, MAX_REQUESTS, Request, Response, Subtree};
+use overlay_wire::definition::message::{
+    CHUNK_BYTES, DefinitionMessage, IdSubtree, MAX_REQUESTS, SyncRequest, SyncResponse,
+};
 use overlay_wire::definition::{MAX_VERSION_BYTES, VersionId};
 
 use crate::definitions::{DefinitionEntry, VersionIndex};
@@ -26,8 +28,8 @@ pub(super) struct DefinitionPull {
     /// Whether a version was replaced before it arrived, so that another pull has to follow.
     pub(super) is_outdated: bool,
     /// The requests that have not been sent. The last goes first.
-    queue: Vec<Request>,
-    in_flight: BTreeSet<Request>,
+    queue: Vec<SyncRequest>,
+    in_flight: BTreeSet<SyncRequest>,
     /// The chunks of incomplete versions, by number.
     chunks: BTreeMap<VersionId, BTreeMap<u16, Vec<u8>>>,
     /// The trials that it has asked about.
@@ -50,7 +52,7 @@ impl DefinitionPull {
         Self {
             nonce,
             is_outdated: false,
-            queue: vec![Request::List(Subtree::ROOT)],
+            queue: vec![SyncRequest::List(IdSubtree::ROOT)],
             in_flight: BTreeSet::new(),
             chunks: BTreeMap::new(),
             trials: BTreeSet::new(),
@@ -60,7 +62,7 @@ impl DefinitionPull {
         }
     }
 
-    pub(super) fn awaits(&self, request: &Request) -> bool {
+    pub(super) fn awaits(&self, request: &SyncRequest) -> bool {
         self.in_flight.contains(request)
     }
 
@@ -68,19 +70,19 @@ impl DefinitionPull {
     pub(super) fn handle_response(
         &mut self,
         index: &VersionIndex,
-        request: Request,
-        response: Response,
+        request: SyncRequest,
+        response: SyncResponse,
     ) -> Option<DefinitionEntry> {
         self.in_flight.remove(&request);
         self.silent_rounds = 0;
 
         match (request, response) {
-            (Request::List(subtree), Response::Digests(digests)) => {
-                let mut differing: Vec<Request> = subtree
+            (SyncRequest::List(subtree), SyncResponse::Digests(digests)) => {
+                let mut differing: Vec<SyncRequest> = subtree
                     .children()
                     .zip(*digests)
                     .filter(|(child, digest)| index.digest(*child) != *digest)
-                    .map(|(child, _)| Request::List(child))
+                    .map(|(child, _)| SyncRequest::List(child))
                     .collect();
 
                 // Pulls from several members begin at different places, and so share the work.
@@ -88,13 +90,13 @@ impl DefinitionPull {
                 differing.rotate_left(start);
                 self.queue.extend(differing);
             }
-            (Request::List(_), Response::Ids(ids)) => {
-                self.queue.extend(ids.into_iter().map(|id| Request::Fetch(id, 0)))
+            (SyncRequest::List(_), SyncResponse::Ids(ids)) => {
+                self.queue.extend(ids.into_iter().map(|id| SyncRequest::Fetch(id, 0)))
             }
-            (Request::Fetch(id, number), Response::Chunk { count, bytes }) => {
+            (SyncRequest::Fetch(id, number), SyncResponse::Chunk { count, bytes }) => {
                 return self.handle_chunk(id, number, count, bytes);
             }
-            (Request::Trial(_), _) => {}
+            (SyncRequest::Trial(_), _) => {}
             _ => self.is_outdated = true,
         }
         None
@@ -102,7 +104,7 @@ impl DefinitionPull {
 
     /// Asks how much time these trials have left, before it ends.
     pub(super) fn ask_about(&mut self, trials: impl Iterator<Item = u64>) {
-        self.queue.extend(trials.filter(|id| self.trials.insert(*id)).map(Request::Trial));
+        self.queue.extend(trials.filter(|id| self.trials.insert(*id)).map(SyncRequest::Trial));
     }
 
     /// Notes that the member has supplied a genuine version.
@@ -133,7 +135,7 @@ impl DefinitionPull {
         while self.in_flight.len() < MAX_REQUESTS
             && let Some(request) = self.queue.pop()
         {
-            if !matches!(request, Request::Fetch(id, _) if has(id)) {
+            if !matches!(request, SyncRequest::Fetch(id, _) if has(id)) {
                 self.in_flight.insert(request);
             }
         }
@@ -153,7 +155,7 @@ impl DefinitionPull {
     fn handle_chunk(&mut self, id: VersionId, number: u16, count: u16, bytes: Vec<u8>) -> Option<DefinitionEntry> {
         let count = count.min(MAX_VERSION_BYTES.div_ceil(CHUNK_BYTES) as u16);
         if number == 0 {
-            self.queue.extend((1..count).map(|number| Request::Fetch(id, number)));
+            self.queue.extend((1..count).map(|number| SyncRequest::Fetch(id, number)));
         }
 
         let chunks = self.chunks.entry(id).or_default();

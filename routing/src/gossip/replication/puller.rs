@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{Digest, Reply, Request, Response, Subtree};
+use overlay_wire::definition::message::{IdSubtree, OfferReply, SyncRequest, SyncResponse, VersionDigest};
 use rand_core::RngCore as _;
 
 use super::lag::LagTracker;
@@ -38,7 +38,7 @@ pub(super) struct MergedOffer {
 #[derive(Debug, Clone, Copy, Default)]
 struct PullReasons {
     /// The digest that it has offered; `None` if its present one is unknown.
-    digest: Option<Digest>,
+    digest: Option<VersionDigest>,
     /// The number of the ack that it wants.
     ack: Option<u64>,
     is_consultation: bool,
@@ -55,7 +55,7 @@ struct PullSession {
 
 /// The last pull from a member that left nothing to fetch.
 struct CompletedPull {
-    digest: Digest,
+    digest: VersionDigest,
     trust_epoch: u64,
     at: Instant,
     has_refused: bool,
@@ -103,14 +103,20 @@ impl PullScheduler {
         self.lags.since()
     }
 
-    pub(super) fn handle_offer(&mut self, replica: &DefinitionReplica, host: HostId, digest: Digest, reply: Reply) {
-        if digest == replica.index().digest(Subtree::ROOT) {
+    pub(super) fn handle_offer(
+        &mut self,
+        replica: &DefinitionReplica,
+        host: HostId,
+        digest: VersionDigest,
+        reply: OfferReply,
+    ) {
+        if digest == replica.index().digest(IdSubtree::ROOT) {
             self.lags.note_success(host, replica.signers());
         }
 
         let reasons = self.reasons(host);
         match reply {
-            Reply::Receipt(number) => {
+            OfferReply::Receipt(number) => {
                 reasons.digest = Some(digest);
                 reasons.ack = Some(number);
             }
@@ -144,7 +150,7 @@ impl PullScheduler {
         trust: &TrustState,
         host: HostId,
         nonce: u32,
-        responses: Vec<(Request, Response)>,
+        responses: Vec<(SyncRequest, SyncResponse)>,
         now: Instant,
     ) -> DatagramBudget {
         let Some(session) = self.sessions.get_mut(&host).filter(|session| session.pull.nonce == nonce) else {
@@ -222,7 +228,7 @@ impl PullScheduler {
     }
 
     fn start_sessions(&mut self, transport: &mut GossipTransport, replica: &DefinitionReplica, now: Instant) {
-        let own_digest = replica.index().digest(Subtree::ROOT);
+        let own_digest = replica.index().digest(IdSubtree::ROOT);
 
         for host in std::mem::take(&mut self.waiting) {
             let Some(reasons) = self.reasons_by_host.remove(&host) else { continue };

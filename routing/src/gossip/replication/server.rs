@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, Request, Response};
+use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, SyncRequest, SyncResponse};
 
 use super::trials::TrialClock;
 use super::{DatagramBudget, send};
@@ -46,7 +46,7 @@ impl PullServer {
         ServedState { index, trials }: ServedState<'_>,
         host: HostId,
         nonce: u32,
-        requests: &[Request],
+        requests: &[SyncRequest],
         now: Instant,
     ) -> DatagramBudget {
         if !self.charge(transport, host, ENVELOPE_BYTES * (1 + requests.len() / 4), now) {
@@ -57,9 +57,11 @@ impl PullServer {
         let mut responses = Vec::new();
         for request in requests {
             let response = match *request {
-                Request::List(subtree) => index.list(subtree),
-                Request::Trial(id) => Response::TimeLeft(trials.time_left(id, now).map(|left| left.as_millis() as u32)),
-                Request::Fetch(id, number) => match index.get(id) {
+                SyncRequest::List(subtree) => index.list(subtree),
+                SyncRequest::Trial(id) => {
+                    SyncResponse::TimeLeft(trials.time_left(id, now).map(|left| left.as_millis() as u32))
+                }
+                SyncRequest::Fetch(id, number) => match index.get(id) {
                     Some(entry) => {
                         let cost = if encoded.contains_key(&id) { 0 } else { entry.bytes() / ENCODING_COST_DIVISOR };
                         if !self.charge(transport, host, cost, now) {
@@ -67,7 +69,7 @@ impl PullServer {
                         }
                         chunk(encoded.entry(id).or_insert_with(|| entry.encode()), number)
                     }
-                    None => Response::Gone,
+                    None => SyncResponse::Gone,
                 },
             };
             responses.push((*request, response));
@@ -104,8 +106,8 @@ impl PullServer {
     }
 }
 
-fn chunk(encoded: &[u8], number: u16) -> Response {
+fn chunk(encoded: &[u8], number: u16) -> SyncResponse {
     let mut chunks = encoded.chunks(CHUNK_BYTES);
     let count = chunks.len() as u16;
-    chunks.nth(number.into()).map_or(Response::Gone, |bytes| Response::Chunk { count, bytes: bytes.to_vec() })
+    chunks.nth(number.into()).map_or(SyncResponse::Gone, |bytes| SyncResponse::Chunk { count, bytes: bytes.to_vec() })
 }

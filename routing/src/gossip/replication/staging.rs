@@ -78,20 +78,22 @@ impl StagedVersions {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::definition::{Author, Content, Key, Kind, Trial, Version};
+    use overlay_wire::definition::{
+        Content, DefinitionId, DefinitionKind, DefinitionVersion, EntryTrial, VersionAuthor,
+    };
 
     use super::*;
 
-    fn version(name: &str, trial: Option<Trial>) -> DefinitionEntry {
-        let version = Version {
-            key: Key::new(Kind::SITE, name),
+    fn version(name: &str, trial: Option<EntryTrial>) -> DefinitionEntry {
+        let version = DefinitionVersion {
+            key: DefinitionId::new(DefinitionKind::SITE, name),
             rank: 1,
             content: Content { text: Some("{}".to_owned()), trial },
             history: Vec::new(),
             imported_rank: 1,
             is_dismissed: false,
             at_ms: 1,
-            author: Author { host: HostId([1; 16]), name: "h1".to_owned() },
+            author: VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() },
         };
         DefinitionEntry::new(version, None)
     }
@@ -101,7 +103,7 @@ mod tests {
         let [knowing, unknowing] = [HostId([1; 16]), HostId([2; 16])];
         let mut staging = StagedVersions::default();
         let mut replica = DefinitionReplica::default();
-        staging.insert(knowing, version("tried.test", Some(Trial { until_ms: 9, before: None })));
+        staging.insert(knowing, version("tried.test", Some(EntryTrial { until_ms: 9, before: None })));
         staging.insert(unknowing, version("lasting.test", None));
 
         staging.handle_pull_finished(&mut replica, unknowing);

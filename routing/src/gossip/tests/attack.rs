@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{
-    HostBody, Message, NamesBody, NetworkEntry, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody,
+    GossipMessage, HostBody, NamesBody, NetworkEntry, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody,
 };
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng};
@@ -257,7 +257,7 @@ impl Insider {
         Self { gossip, secret: key(1) }
     }
 
-    fn say(&mut self, sim: &mut Sim, message: &Message) {
+    fn say(&mut self, sim: &mut Sim, message: &GossipMessage) {
         let to = sim.id(0);
         outputs(&mut self.gossip);
         self.gossip.transport.send(to, message);
@@ -304,7 +304,7 @@ fn insider_cannot_write_or_roll_back_records_of_others() {
     ];
     forged.extend(old);
     for record in forged {
-        insider.say(&mut sim, &Message::Records(vec![record]));
+        insider.say(&mut sim, &GossipMessage::Records(vec![record]));
     }
     assert!(summary(&sim.nodes[0].gossip) == before);
     assert!(sim.nodes[0].gossip.counters().records_refused >= 5);
@@ -324,11 +324,11 @@ fn insider_with_a_bad_body_is_refused_and_unknown_kinds_are_relayed() {
     };
     for bad in [record(RecordKind::HOST, vec![9; 40]), record(RecordKind::ROUTES, vec![1, 200])] {
         let bad = sign(&insider.secret, bad);
-        insider.say(&mut sim, &Message::Records(vec![bad]));
+        insider.say(&mut sim, &GossipMessage::Records(vec![bad]));
     }
     assert_eq!(sim.nodes[0].gossip.counters().records_refused, 2);
     let unknown = sign(&insider.secret, record(RecordKind(4711), b"from the future".to_vec()));
-    insider.say(&mut sim, &Message::Records(vec![unknown.clone()]));
+    insider.say(&mut sim, &GossipMessage::Records(vec![unknown.clone()]));
     sim.run_for(SECOND * 2);
     assert!(sim.nodes[2].gossip.records().any(|held| *held == unknown));
 }
@@ -340,8 +340,8 @@ fn lies_about_a_healthy_member_take_nobody_down() {
     let mut insider = Insider::take_over(&mut sim);
     let victim = sim.id(2);
     for _ in 0..500 {
-        insider.say(&mut sim, &Message::Suspect { host: victim });
-        insider.say(&mut sim, &Message::IndirectAck { nonce: 5, target: victim });
+        insider.say(&mut sim, &GossipMessage::Suspect { host: victim });
+        insider.say(&mut sim, &GossipMessage::IndirectAck { nonce: 5, target: victim });
         sim.run_for(Duration::from_millis(10));
     }
     assert_eq!((sim.state(2, 0), sim.state(3, 0)), (MemberState::Up, MemberState::Up));
@@ -359,7 +359,7 @@ fn equivocation_is_settled_alike_everywhere_and_reported() {
         sim.run_until(SECOND, |sim| sim.all_up() && sim.converged());
         let mut insider = Insider::take_over(&mut sim);
         for at in order {
-            insider.say(&mut sim, &Message::Records(vec![records[at].clone()]));
+            insider.say(&mut sim, &GossipMessage::Records(vec![records[at].clone()]));
         }
         sim.run_for(SECOND * 2);
         let alarm = |(_, event): &(Duration, GossipEvent)| matches!(event, GossipEvent::Equivocation { .. });
@@ -471,10 +471,14 @@ fn records_asked_for_with_another_host_as_sender_are_not_sent_to_it() {
     let gossip = &mut sim.nodes[liar].gossip;
     outputs(gossip);
     // Request records by key, and by claiming that a bucket is empty.
-    let lacking =
-        |key: &RecordKey| Message::Versions { bucket: bucket_of(key), after: None, through: None, entries: Vec::new() };
-    let mut queries: Vec<Message> = keys.iter().map(lacking).collect();
-    queries.push(Message::Want(keys));
+    let lacking = |key: &RecordKey| GossipMessage::Versions {
+        bucket: bucket_of(key),
+        after: None,
+        through: None,
+        entries: Vec::new(),
+    };
+    let mut queries: Vec<GossipMessage> = keys.iter().map(lacking).collect();
+    queries.push(GossipMessage::Want(keys));
     let victim: SocketAddr = "203.0.113.66:7".parse().expect("address");
     let mut sent: Vec<usize> = Vec::new();
     for query in &queries {

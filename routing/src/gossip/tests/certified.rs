@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use overlay_wire::gossip::{Grant, RouteAnnouncement};
 use overlay_wire::membership::{CaId, Certificate};
-use overlay_wire::membership::{Labels, PolicyOutcome, PolicyStatus, Rights, Serial, SignedCertificate};
+use overlay_wire::membership::{
+    MemberLabels, MemberRights, PolicyOutcome, PolicyStatus, SerialNumber, SignedCertificate,
+};
 
 use super::sim::{Sim, address, grant, key, member, own_host, prefix};
 use crate::gossip::{
@@ -30,12 +32,12 @@ pub(super) fn said(index: usize) -> Certificate {
         ca: CaId([0; 16]),
         identity: *key(index).public().as_bytes(),
         name: format!("h{}", index + 1),
-        serial: Serial(index as u64 + 21),
-        admitted: Serial(index as u64 + 1),
+        serial: SerialNumber(index as u64 + 21),
+        admitted: SerialNumber(index as u64 + 1),
         grants,
         max_prefixes: 64,
-        labels: Labels::new(),
-        rights: if index == 0 { Rights::ISSUER | Rights::POLICY } else { Rights::NONE },
+        labels: MemberLabels::new(),
+        rights: if index == 0 { MemberRights::ISSUER | MemberRights::POLICY } else { MemberRights::NONE },
         not_before: NOW - 300,
         not_after: NOW + 30 * DAY,
     }
@@ -195,7 +197,7 @@ fn revoked_host_is_gone_everywhere_and_for_ever() {
         assert_eq!(sim.nodes[at].events.iter().filter(|(_, event)| told(event)).count(), 1);
     }
     // A new certificate does not bring it back.
-    let renewed = Certificate { serial: Serial(900), not_after: NOW + 60 * DAY, ..said(5) };
+    let renewed = Certificate { serial: SerialNumber(900), not_after: NOW + 60 * DAY, ..said(5) };
     let now = sim.now;
     sim.nodes[5].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
     sim.nodes[5].gossip.probe_now(now);
@@ -211,7 +213,7 @@ fn revoked_host_is_gone_everywhere_and_for_ever() {
     // And nobody answers it.
     let quiet = |sim: &mut Sim, from: usize| {
         let mut stranger = bare(from, 78, sim.now, 9000);
-        let entered = membership(from, certify(&ca(1), Certificate { serial: Serial(901), ..said(from) }), &[0]);
+        let entered = membership(from, certify(&ca(1), Certificate { serial: SerialNumber(901), ..said(from) }), &[0]);
         stranger.set_membership(entered, sim.now).expect("valid");
         stranger.handle_timeout(sim.now);
         let introduce = stranger.poll_transmit().expect("a first contact").bytes;
@@ -254,7 +256,7 @@ fn revoked_host_learns_it_and_a_returning_host_is_told_first() {
 #[test]
 fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     let mut sim = cluster(5, 67);
-    let short = certify(&ca(1), Certificate { not_after: NOW + DAY, rights: Rights::POLICY, ..said(4) });
+    let short = certify(&ca(1), Certificate { not_after: NOW + DAY, rights: MemberRights::POLICY, ..said(4) });
     let now = sim.now;
     sim.nodes[4].gossip.set_certificate(short, now).expect("its own");
     sim.run_until(SECOND * 10, all_know_all);
@@ -283,7 +285,7 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     sim.run_until(SECOND * 20, |sim| (0..4).all(|at| sim.state(4, at) == MemberState::Up) && owned(sim, "10.42.5.1"));
     // A renewed certificate brings everything back.
     let now = sim.now;
-    let renewed = Certificate { serial: Serial(500), not_after: NOW + 30 * DAY, ..said(4) };
+    let renewed = Certificate { serial: SerialNumber(500), not_after: NOW + 30 * DAY, ..said(4) };
     sim.nodes[4].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
     announce(&mut sim, 4, &["172.20.2.0/24"]);
     sim.run_until(SECOND * 10, |sim| owned(sim, "172.20.2.1") && status(sim, 0) == CertificateStatus::Full);
@@ -324,7 +326,7 @@ fn certificates_of_hosts_that_are_gone_say_nothing_of_the_time() {
     for index in 0..2 {
         // Halfway through the validity: a fresh issuer certificate would by itself confirm its clock.
         let (not_before, not_after) = (late - 15 * DAY, late + 15 * DAY);
-        let renewed = Certificate { serial: Serial(700 + index as u64), not_before, not_after, ..said(index) };
+        let renewed = Certificate { serial: SerialNumber(700 + index as u64), not_before, not_after, ..said(index) };
         sim.nodes[index].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
     }
     sim.run_until(SECOND * 10, |sim| (0..2).all(|at| !sim.nodes[at].gossip.is_clock_suspect()));
@@ -459,7 +461,7 @@ fn issuer_with_the_key_of_before_is_passed_over() {
         let mut gossip = bare(index, index as u8 + 1, sim.now, 1000);
         let mut certificate = said(index);
         if index == 1 {
-            certificate.rights = Rights::ISSUER;
+            certificate.rights = MemberRights::ISSUER;
         }
         let introduced: &[usize] = if index == 0 { &[] } else { &[0] };
         let entered = membership(index, certify(&ca(1), certificate), introduced);
@@ -484,7 +486,8 @@ fn issuer_with_the_key_of_before_is_passed_over() {
             for (_, event) in std::mem::take(&mut sim.nodes[at].events) {
                 let GossipEvent::CertificateRequested { host, nonce, .. } = event else { continue };
                 asked.push(at);
-                let renewed = Certificate { serial: Serial(600 + at as u64), not_after: NOW + 31 * DAY, ..said(2) };
+                let renewed =
+                    Certificate { serial: SerialNumber(600 + at as u64), not_after: NOW + 31 * DAY, ..said(2) };
                 let now = sim.now;
                 sim.nodes[at].gossip.answer_certificate_request(host, nonce, certify(&signs, renewed), now);
             }
@@ -507,7 +510,7 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
     assert!(sim.nodes.iter().all(|node| node.gossip.revoked().contains(&key(30).host_id())));
     // Three members get certificates of the new authority, one does not.
     for index in 0..3 {
-        let certificate = certify(&ca(2), Certificate { serial: Serial(100 + index as u64), ..said(index) });
+        let certificate = certify(&ca(2), Certificate { serial: SerialNumber(100 + index as u64), ..said(index) });
         let now = sim.now;
         sim.nodes[index].gossip.set_certificate(certificate, now).expect("trusted beside the old");
     }
@@ -523,7 +526,7 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
     assert!((0..3).all(|at| sim.nodes[at].gossip.revoked().contains(&key(30).host_id())));
     // A host that slept through all of it and trusts only the old key is led to the new one.
     let mut late = bare(2, 50, sim.now, 7000);
-    let certificate = certify(&ca(2), Certificate { serial: Serial(102), ..said(2) });
+    let certificate = certify(&ca(2), Certificate { serial: SerialNumber(102), ..said(2) });
     let refused = late.set_membership(membership(2, certificate.clone(), &[0]), sim.now);
     assert!(matches!(refused, Err(GossipError::Certificate(_))), "{refused:?}");
     late.set_membership(

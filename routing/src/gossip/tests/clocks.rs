@@ -1,6 +1,6 @@
 //! Wrong clocks, and hosts that return after their certificates have expired.
 
-use overlay_wire::membership::{Certificate, Serial};
+use overlay_wire::membership::{Certificate, SerialNumber};
 
 use super::certified::{DAY, NOW, SECOND, all_know_all, ca, certify, cluster, issuer, said, set_time};
 use super::sim::{Sim, key};
@@ -54,7 +54,7 @@ fn hosts_that_return_after_two_months_are_renewed_by_an_issuer_that_never_doubts
 
     let late = NOW + 54 * DAY;
     let renewed =
-        Certificate { serial: Serial(700), not_before: late - 12 * DAY, not_after: late + 18 * DAY, ..said(0) };
+        Certificate { serial: SerialNumber(700), not_before: late - 12 * DAY, not_after: late + 18 * DAY, ..said(0) };
     let now = sim.now;
     sim.nodes[0].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
     set_time(&mut sim, late);
@@ -106,7 +106,7 @@ fn time_does_not_go_back_unless_the_members_confirm_the_clock() {
 fn expired_member_does_not_regain_its_rights_on_a_host_in_1970() {
     let (mut sim, _) = started();
     let now = sim.now;
-    let short = Certificate { serial: Serial(700), not_before: NOW - 200, not_after: NOW + DAY, ..said(1) };
+    let short = Certificate { serial: SerialNumber(700), not_before: NOW - 200, not_after: NOW + DAY, ..said(1) };
     sim.nodes[1].gossip.set_certificate(certify(&ca(1), short), now).expect("its own");
     sim.run_for(SECOND * 5);
 

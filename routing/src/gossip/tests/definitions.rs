@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply, Subtree};
-use overlay_wire::definition::{Content, Key, Kind, Version};
-use overlay_wire::gossip::Message;
+use overlay_wire::definition::message::{DefinitionMessage, IdSubtree, OfferAck, OfferReply};
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, DefinitionVersion};
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::membership::Rights;
+use overlay_wire::membership::MemberRights;
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, issuer, membership, revoke, said};
 use super::sim::{Sim, address, own_host};
@@ -18,7 +18,7 @@ pub(super) fn join(sim: &mut Sim) {
     let index = sim.nodes.len();
     let mut certificate = said(index);
     if index == 1 {
-        certificate.rights = Rights::POLICY;
+        certificate.rights = MemberRights::POLICY;
     }
 
     let mut gossip = bare(index, index as u8 + 1, sim.now, 1000);
@@ -34,8 +34,8 @@ pub(super) fn cluster(count: usize) -> Sim {
     sim
 }
 
-fn site(number: usize) -> Key {
-    Key::new(Kind::SITE, format!("{number}.test"))
+fn site(number: usize) -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SITE, format!("{number}.test"))
 }
 
 fn write(
@@ -72,13 +72,13 @@ fn plant(sim: &mut Sim, node: usize, entry: Arc<DefinitionEntry>) {
 
 /// Returns a newer version with the signature of the original.
 fn forge(original: &DefinitionEntry) -> Arc<DefinitionEntry> {
-    let newer = Version { rank: original.version().rank + 1000, ..original.version().clone() };
+    let newer = DefinitionVersion { rank: original.version().rank + 1000, ..original.version().clone() };
     Arc::new(DefinitionEntry::new(newer, original.signature().copied()))
 }
 
 fn send(sim: &mut Sim, from: usize, to: usize, message: DefinitionMessage) {
     let receiver = sim.id(to);
-    sim.nodes[from].gossip.transport.send(receiver, &Message::Definitions(message));
+    sim.nodes[from].gossip.transport.send(receiver, &GossipMessage::Definitions(message));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn thousands_of_definitions_arrive_together_and_one_change_costs_little() {
     let mut sim = cluster(2);
     write(&mut sim, 0, 0..5000, Some(&"x".repeat(150))).unwrap();
     sim.run_until(10 * SECOND, |sim| text(sim, 1).is_some());
-    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(Kind::SITE).count(), 5000);
+    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(DefinitionKind::SITE).count(), 5000);
     assert_eq!(sim.nodes[1].gossip.transport.outbox.counters.rate_limited, 0);
 
     sim.run_for(5 * SECOND);
@@ -221,11 +221,11 @@ fn delayed_offer_causes_no_receipt_for_a_change_that_has_not_arrived() {
     let mut sim = cluster(2);
     sim.delay = (SECOND / 50, SECOND / 50);
     sim.nodes[1].gossip.handle_definitions_saved(u64::MAX, sim.now);
-    let old_digest = sim.nodes[0].gossip.replication.replica.index().digest(Subtree::ROOT);
+    let old_digest = sim.nodes[0].gossip.replication.replica.index().digest(IdSubtree::ROOT);
 
     write(&mut sim, 0, 0..1, Some(&"x".repeat(1 << 20))).unwrap();
     sim.run_for(SECOND / 4);
-    send(&mut sim, 0, 1, DefinitionMessage::Offer(old_digest, Reply::None));
+    send(&mut sim, 0, 1, DefinitionMessage::Offer(old_digest, OfferReply::None));
 
     sim.run_until(5 * SECOND, |sim| sim.nodes[0].gossip.deliveries().is_some());
     assert!(text(&sim, 1).is_some());
@@ -236,17 +236,18 @@ fn pull_that_brings_nothing_does_not_put_half_a_command_in_force() {
     let mut sim = cluster(3);
     write(&mut sim, 0, 0..500, Some("shop")).unwrap();
     sim.run_until(SECOND, |sim| sim.nodes[1].gossip.is_receiving_definitions());
-    send(&mut sim, 2, 1, DefinitionMessage::Offer([1; 16], Reply::None));
+    send(&mut sim, 2, 1, DefinitionMessage::Offer([1; 16], OfferReply::None));
 
     sim.run_until(SECOND, |sim| !sim.nodes[1].gossip.definitions().is_empty());
-    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(Kind::SITE).count(), 500);
+    assert_eq!(sim.nodes[1].gossip.definitions().of_kind(DefinitionKind::SITE).count(), 500);
 }
 
 #[test]
 fn replayed_versions_do_not_count_as_arriving() {
     let mut sim = cluster(3);
     write(&mut sim, 0, 0..200, Some("old")).unwrap();
-    let old: Vec<Arc<DefinitionEntry>> = sim.nodes[0].gossip.definitions().of_kind(Kind::SITE).cloned().collect();
+    let old: Vec<Arc<DefinitionEntry>> =
+        sim.nodes[0].gossip.definitions().of_kind(DefinitionKind::SITE).cloned().collect();
     write(&mut sim, 0, 0..200, Some("new")).unwrap();
     sim.run_for(SECOND);
 
@@ -261,7 +262,7 @@ fn replayed_versions_do_not_count_as_arriving() {
 #[test]
 fn death_of_the_only_other_member_does_not_leave_a_host_behind() {
     let mut sim = cluster(2);
-    send(&mut sim, 1, 0, DefinitionMessage::Offer([1; 16], Reply::None));
+    send(&mut sim, 1, 0, DefinitionMessage::Offer([1; 16], OfferReply::None));
     sim.run_for(Duration::ZERO);
     sim.nodes[1].alive = false;
 

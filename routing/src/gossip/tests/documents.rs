@@ -8,14 +8,14 @@ use overlay_wire::edge::EdgeRole;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::document::ChunkMessage;
 use overlay_wire::gossip::edge::{EdgeRoles, EgressSources};
-use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
+use overlay_wire::gossip::identities::{LabelsByAddress, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::gossip::sites::{Parts, Sites};
-use overlay_wire::gossip::{IdentitiesBody, Labels, Message, RecordKind};
+use overlay_wire::gossip::sites::{EntryParts, SitesTable};
+use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, RecordKind};
 use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyShard, PolicyTrial, PreviousPolicy};
-use overlay_wire::service::{Definition, Health, Instance, Registration};
+use overlay_wire::membership::{PolicyDocument, PolicyShard, PolicyTrial, PreviousPolicy, RevisionOrigin};
+use overlay_wire::service::{Health, Instance, Registration, ServiceDefinition};
 
 use super::certified::{all_know_all, cluster};
 use super::sim::Sim;
@@ -64,12 +64,12 @@ fn instance(n: usize) -> (String, Instance) {
 }
 
 fn definitions(count: usize) -> BTreeMap<String, TimedDefinition> {
-    let said = TimedDefinition { at_ms: 1 << 40, definition: Some(Definition::default()) };
+    let said = TimedDefinition { at_ms: 1 << 40, definition: Some(ServiceDefinition::default()) };
     (0..count).map(|n| (format!("service-{n}"), said.clone())).collect()
 }
 
 /// Two dozen labels of a router, and one that sorts after them.
-fn routed(n: usize) -> Labels {
+fn routed(n: usize) -> LabelSet {
     let rule = |at| (format!("traefik.http.routers.site{n}-{at}.entrypoints"), "websecure".to_owned());
     (0..24).map(rule).chain([("zone".to_owned(), "guest".to_owned())]).collect()
 }
@@ -78,7 +78,7 @@ fn routed(n: usize) -> Labels {
 fn everything_at_once_reaches_every_member_despite_loss() {
     let mut sim = started(3);
     (sim.loss_percent, sim.duplicate_percent) = (5, 5);
-    let labels: Identities = (0..251).map(|n| (ip(n), routed(n))).collect();
+    let labels: LabelsByAddress = (0..251).map(|n| (ip(n), routed(n))).collect();
     let instances: BTreeMap<_, _> = (0..2000).map(instance).collect();
     let sources = (0..251).map(|n| (ip(n), (0..40).map(|m| IpAddr::from([192, 0, 2, m])).collect())).collect();
     let roles = (0..200).map(|n| (IpAddr::from([192, 0, 2, n + 1]), EdgeRole::Standby)).collect();
@@ -150,7 +150,7 @@ fn document_that_nobody_supplies_is_reported_and_forged_pieces_are_ignored() {
     sim.nodes[0].gossip.documents.forget(host);
     sim.run_for(SECOND * 5);
     let (key, member) = (document_key(host, RecordKind::NAMES), sim.id(1));
-    sim.nodes[0].gossip.transport.send(member, &Message::Pieces(ChunkMessage::Piece(key, vec![0; 1024])));
+    sim.nodes[0].gossip.transport.send(member, &GossipMessage::Pieces(ChunkMessage::Piece(key, vec![0; 1024])));
     sim.run_for(SECOND * 5);
     let missing = sim.nodes[1].gossip.shortfalls().missing;
     assert_eq!(missing.iter().map(|it| (it.owner, it.kind)).collect::<Vec<_>>(), [(host, RecordKind::NAMES)]);
@@ -171,7 +171,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
         let record = sim.nodes[0].gossip.records().find(|it| it.key.kind == RecordKind::IDENTITIES).unwrap();
         IdentitiesBody::decode(&record.body).unwrap().iter().any(|(_, labels)| labels.contains_key("zone"))
     };
-    let long: Labels =
+    let long: LabelSet =
         (0..MAX_LABELS - 1).map(|n| (format!("k{n}"), "v".into())).chain([("zone".into(), "a".into())]).collect();
     sim.nodes[0].gossip.publish_labels(&[(ip(0), long.clone())].into(), now);
     assert!(!has_zone(&sim));
@@ -185,7 +185,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
 fn labels_whose_remainder_is_missing_are_unknown() {
     let mut sim = started(2);
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0)), (ip(1), Labels::new())].into(), now);
+    sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0)), (ip(1), LabelSet::new())].into(), now);
     sim.nodes[0].gossip.documents.forget(host);
     sim.run_for(SECOND * 3);
     let known = sim.nodes[1].gossip.identities();
@@ -229,7 +229,7 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
     };
     let previous = Some(PreviousPolicy { revision: 1, rules: rules(1) });
     let trial = Some(PolicyTrial { seconds: 60, written: 1, previous });
-    let text = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules(2)), trial }.emit().unwrap();
+    let text = PolicyDocument { made: RevisionOrigin::Applied, rules: Some(rules(2)), trial }.emit().unwrap();
     let now = sim.now;
     let hash = sim.nodes[0].gossip.publish_policy(2, &text, now).unwrap();
     // Both texts have nearly all chunks in common.
@@ -251,16 +251,16 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
 fn sites_of_a_restarted_host_stay_until_it_publishes_again() {
     let mut sim = started(2);
     let owner = sim.id(0);
-    let parts = Parts::from([((1, 0), vec![7])]);
-    sim.nodes[0].gossip.publish_table::<Sites>(&parts, &[], sim.now);
+    let parts = EntryParts::from([((1, 0), vec![7])]);
+    sim.nodes[0].gossip.publish_table::<SitesTable>(&parts, &[], sim.now);
     converge(&mut sim);
 
     sim.restart(0);
     upgrade(&mut sim, &[0]);
     sim.run_for(SECOND * 10);
-    assert_eq!(sim.nodes[1].gossip.table_of::<Sites>(owner), parts);
+    assert_eq!(sim.nodes[1].gossip.table_of::<SitesTable>(owner), parts);
 
-    sim.nodes[0].gossip.publish_table::<Sites>(&Parts::new(), &[], sim.now);
+    sim.nodes[0].gossip.publish_table::<SitesTable>(&EntryParts::new(), &[], sim.now);
     converge(&mut sim);
-    assert_eq!(sim.nodes[1].gossip.table_of::<Sites>(owner), Parts::new());
+    assert_eq!(sim.nodes[1].gossip.table_of::<SitesTable>(owner), EntryParts::new());
 }

@@ -1,7 +1,7 @@
 //! Short-lived hosts in a cluster with a real issuer.
 
 use overlay_wire::HostId;
-use overlay_wire::membership::{EPHEMERAL_LABEL, Labels, Rights, SignedCertificate};
+use overlay_wire::membership::{EPHEMERAL_LABEL, MemberLabels, MemberRights, SignedCertificate};
 
 use super::certified::{NOW, SECOND, ca, issuer};
 use super::sim::{Sim, address, key, own_host};
@@ -26,7 +26,7 @@ impl Fleet {
     fn new(lasting: usize, ephemeral: usize) -> Self {
         let issuer = issuer(&Sim::new(1, 0));
         let mut fleet = Self { sim: Sim::new(0, 84), issuer, absences: AbsenceTracker::default(), joined: 0 };
-        (0..lasting).for_each(|node| fleet.join(node, Labels::new()));
+        (0..lasting).for_each(|node| fleet.join(node, MemberLabels::new()));
         (lasting..lasting + ephemeral).for_each(|node| fleet.join(node, ephemeral_label(TIMEOUT)));
         fleet.sim.run_until(SECOND * 60, |sim| {
             sim.converged()
@@ -37,11 +37,11 @@ impl Fleet {
     }
 
     /// Starts a new host as this node.
-    fn join(&mut self, node: usize, labels: Labels) {
+    fn join(&mut self, node: usize, labels: MemberLabels) {
         let identity = key(self.joined);
         self.joined += 1;
         let name = format!("host-{:05}", self.joined);
-        let rights = if node == 0 { Rights::ISSUER } else { Rights::NONE };
+        let rights = if node == 0 { MemberRights::ISSUER } else { MemberRights::NONE };
         let request =
             TokenRequest { uses: 1, ttl_secs: 60, labels, rights, name: None, subnets: Vec::new(), allow: Vec::new() };
         let pending = self.issuer.admit(&identity.public(), &name, &request, NOW).expect("a subnet is free");
@@ -125,8 +125,8 @@ impl Fleet {
     }
 }
 
-fn ephemeral_label(timeout_s: u32) -> Labels {
-    Labels::from([(EPHEMERAL_LABEL.to_owned(), timeout_s.to_string())])
+fn ephemeral_label(timeout_s: u32) -> MemberLabels {
+    MemberLabels::from([(EPHEMERAL_LABEL.to_owned(), timeout_s.to_string())])
 }
 
 #[test]

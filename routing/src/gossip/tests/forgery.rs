@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::certificate_body;
-use overlay_wire::membership::{AuthorityBody, Certificate, PolicyShard, Rights, Serial, SignedCertificate};
+use overlay_wire::membership::{
+    AuthorityBody, Certificate, MemberRights, PolicyShard, SerialNumber, SignedCertificate,
+};
 use overlay_wire::{Encapsulation, Mtu};
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, cluster, membership, said};
@@ -46,7 +48,7 @@ fn certificate_counts_only_from_a_trusted_authority_for_its_own_subject() {
     let good = certify(&ca(1), said(9));
     let other_cluster = ca(1).certify(&cluster_id("other"), said(9)).expect("fits");
     let mut changed = good.clone();
-    changed.certificate.rights = Rights::POLICY;
+    changed.certificate.rights = MemberRights::POLICY;
     let mut renamed = certify(&ca(7), said(9));
     renamed.certificate.ca = ca(1).id();
     let forged = [
@@ -79,7 +81,7 @@ fn member_cannot_withdraw_or_swap_its_certificate_for_a_forged_one() {
     let (mut gossip, now) = target();
     let host = key(1).host_id();
     let before = gossip.member(host).expect("a member").authority;
-    let greedy = Certificate { rights: Rights::POLICY | Rights::ISSUER, ..said(1) };
+    let greedy = Certificate { rights: MemberRights::POLICY | MemberRights::ISSUER, ..said(1) };
     for body in
         [Vec::new(), certificate_body(&certify(&ca(7), greedy.clone())), certificate_body(&certify(&ca(1), said(2)))]
     {
@@ -140,7 +142,7 @@ fn only_the_right_in_a_valid_certificate_writes_policy() {
     publish(&mut gossip, 1);
     assert_eq!(gossip.policy(), None);
     // Even with permission to publish, a wrong hash or a missing chunk leaves no complete policy.
-    let lawful = Certificate { rights: Rights::POLICY, serial: Serial(70), ..said(1) };
+    let lawful = Certificate { rights: MemberRights::POLICY, serial: SerialNumber(70), ..said(1) };
     relay(
         &mut gossip,
         signed(&key(1), host, RecordKind::CERTIFICATE, 0, 6000, certificate_body(&certify(&ca(1), lawful))),
@@ -163,7 +165,7 @@ fn certificate_of_before_does_not_bring_back_what_was_taken_away() {
     let (mut gossip, now) = target();
     let day = 24 * 3600;
     let mut version = 6000;
-    let mut publish = |serial: Serial, rights, not_before| {
+    let mut publish = |serial: SerialNumber, rights, not_before| {
         version += 1;
         let said = Certificate { serial, rights, not_before, ..said(1) };
         let body = certificate_body(&certify(&ca(1), said));
@@ -174,15 +176,18 @@ fn certificate_of_before_does_not_bring_back_what_was_taken_away() {
         }
     };
     let start = said(1).not_before;
-    let other = |counter| Serial::new(128, counter).expect("small");
-    assert_eq!(publish(Serial(70), Rights::POLICY, start - 9 * day), (Serial(70), Rights::POLICY));
-    let without = (Serial(80), Rights::NONE);
+    let other = |counter| SerialNumber::new(128, counter).expect("small");
+    assert_eq!(
+        publish(SerialNumber(70), MemberRights::POLICY, start - 9 * day),
+        (SerialNumber(70), MemberRights::POLICY)
+    );
+    let without = (SerialNumber(80), MemberRights::NONE);
     assert_eq!(publish(without.0, without.1, start - 5 * day), without);
-    assert_eq!(publish(Serial(70), Rights::POLICY, start - 9 * day), without, "of the same issuer");
-    assert_eq!(publish(other(9), Rights::POLICY, start - 9 * day), without, "of another one");
+    assert_eq!(publish(SerialNumber(70), MemberRights::POLICY, start - 9 * day), without, "of the same issuer");
+    assert_eq!(publish(other(9), MemberRights::POLICY, start - 9 * day), without, "of another one");
     // The controls: an issuer that was rolled back, and another whose clock is slightly behind.
-    assert_eq!(publish(Serial(60), Rights::NONE, start - 4 * day), (Serial(60), Rights::NONE));
-    assert_eq!(publish(other(10), Rights::NONE, start - 4 * day - 600), (other(10), Rights::NONE));
+    assert_eq!(publish(SerialNumber(60), MemberRights::NONE, start - 4 * day), (SerialNumber(60), MemberRights::NONE));
+    assert_eq!(publish(other(10), MemberRights::NONE, start - 4 * day - 600), (other(10), MemberRights::NONE));
 }
 
 #[test]
@@ -193,7 +198,7 @@ fn table_of_members_has_a_cap() {
         let certificate = Certificate {
             identity: *key.public().as_bytes(),
             name: format!("x{n}"),
-            serial: Serial(5000 + n as u64),
+            serial: SerialNumber(5000 + n as u64),
             ..said(3)
         };
         gossip.accept_record(certificate_record(&key, &certify(&ca(1), certificate)), now);

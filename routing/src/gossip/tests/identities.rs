@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::identities::Identities;
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::gossip::identities::LabelsByAddress;
 
 use super::sim::{Sim, own_host, prefix};
 use crate::gossip::GossipEvent;
@@ -16,13 +16,13 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address in a test")
 }
 
-fn role(role: &str) -> Labels {
-    Labels::from([("role".to_owned(), role.to_owned())])
+fn role(role: &str) -> LabelSet {
+    LabelSet::from([("role".to_owned(), role.to_owned())])
 }
 
 fn publish(sim: &mut Sim, at: usize, list: &[(&str, &str)]) -> usize {
-    let labels = |text: &str| if text.is_empty() { Labels::new() } else { role(text) };
-    let identities: Identities = list.iter().map(|(address, text)| (ip(address), labels(text))).collect();
+    let labels = |text: &str| if text.is_empty() { LabelSet::new() } else { role(text) };
+    let identities: LabelsByAddress = list.iter().map(|(address, text)| (ip(address), labels(text))).collect();
     let now = sim.now;
     sim.nodes[at].gossip.publish_labels(&identities, now)
 }
@@ -176,7 +176,7 @@ fn thousands_of_containers_fit_and_the_rest_is_told() {
     assert_eq!(publish(&mut sim, 0, &list), 0);
     sim.run_until(SECOND * 5, |sim| list.iter().all(|(address, _)| known(sim, 1, address).is_some()));
     let long = |n| (0..6).map(|key| (format!("key{key}"), format!("{n:063}"))).collect();
-    let wide: Identities =
+    let wide: LabelsByAddress =
         (0..3000u128).map(|n| (IpAddr::from((0xfd42_0000_0000_0001u128 << 64 | n).to_be_bytes()), long(n))).collect();
     let now = sim.now;
     let left_out = sim.nodes[0].gossip.publish_labels(&wide, now);

@@ -1,6 +1,8 @@
 //! Members and their issuers: grants, wrong clocks, shares, and the wait after a start.
 
-use overlay_wire::membership::{Certificate, GrantAction, Regrant, Rights, Serial, SignedCertificate};
+use overlay_wire::membership::{
+    Certificate, GrantAction, MemberRights, RegrantRequest, SerialNumber, SignedCertificate,
+};
 
 use super::certified::{
     DAY, NOW, SECOND, all_know_all, announce, bare, ca, certify, cluster, issuer, membership, owner, said, set_time,
@@ -39,14 +41,15 @@ fn renew(sim: &mut Sim, serial: u64, not_before: u64) {
     sim.run_for(SECOND);
     for (_, event) in std::mem::take(&mut sim.nodes[0].events) {
         let GossipEvent::CertificateRequested { host, nonce, .. } = event else { continue };
-        let renewed = Certificate { serial: Serial(serial), not_before, not_after: not_before + 31 * DAY, ..said(1) };
+        let renewed =
+            Certificate { serial: SerialNumber(serial), not_before, not_after: not_before + 31 * DAY, ..said(1) };
         sim.nodes[0].gossip.answer_certificate_request(host, nonce, certify(&ca(1), renewed), sim.now);
     }
     sim.run_for(SECOND * 2);
 }
 
 /// The serial and status of node 1, as node 2 sees them.
-fn seen(sim: &Sim) -> (Serial, CertificateStatus) {
+fn seen(sim: &Sim) -> (SerialNumber, CertificateStatus) {
     let view = sim.nodes[2].gossip.member(sim.id(1)).expect("a member");
     (view.authority.certificate().expect("certified").certificate.serial, view.standing)
 }
@@ -102,12 +105,13 @@ fn grant_is_refused_where_it_would_take_something_from_others() {
 #[test]
 fn only_members_that_may_write_policy_reach_the_issuer_with_a_grant() {
     let mut sim = running_cluster(3, 302);
-    let request = Regrant { member: sim.id(1), serial: said(1).serial, prefix: prefix(LAN), action: GrantAction::Give };
+    let request =
+        RegrantRequest { member: sim.id(1), serial: said(1).serial, prefix: prefix(LAN), action: GrantAction::Give };
     assert!(!sim.nodes[1].gossip.request_regrant(request, 0), "an issuer without a record cannot grant");
     let (version, body) = issuer(&sim).said();
     sim.nodes[0].gossip.publish_issuer(version, &body, sim.now);
     sim.nodes[1].gossip.publish_issuer(version, &body, sim.now);
-    let entitled = Certificate { serial: Serial(90), rights: Rights::POLICY, ..said(2) };
+    let entitled = Certificate { serial: SerialNumber(90), rights: MemberRights::POLICY, ..said(2) };
     sim.nodes[2].gossip.set_certificate(certify(&ca(1), entitled), sim.now).expect("its own");
     sim.run_for(SECOND * 3);
     assert_eq!(sim.nodes[0].gossip.heard().issuers, [], "a plain member cannot claim a part of the pool");
@@ -136,19 +140,20 @@ fn certificate_from_a_clock_that_is_ahead_waits_until_it_begins() {
     renew(&mut sim, 100, NOW + 5 * DAY);
     assert_eq!(seen(&sim), (said(1).serial, CertificateStatus::Full));
     set_time(&mut sim, NOW + 5 * DAY);
-    sim.run_until(SECOND * 5, |sim| seen(sim) == (Serial(100), CertificateStatus::Full));
+    sim.run_until(SECOND * 5, |sim| seen(sim) == (SerialNumber(100), CertificateStatus::Full));
 }
 
 #[test]
 fn certificate_that_has_not_begun_gives_way_to_one_that_ends_earlier() {
     let mut sim = running_cluster(3, 305);
-    let early = Certificate { serial: Serial(100), not_before: NOW + 5 * DAY, not_after: NOW + 35 * DAY, ..said(1) };
+    let early =
+        Certificate { serial: SerialNumber(100), not_before: NOW + 5 * DAY, not_after: NOW + 35 * DAY, ..said(1) };
     sim.nodes[1].gossip.set_certificate(certify(&ca(1), early), sim.now).expect("its own");
     sim.run_for(SECOND * 3);
-    assert_eq!(seen(&sim), (Serial(100), CertificateStatus::NotYet));
+    assert_eq!(seen(&sim), (SerialNumber(100), CertificateStatus::NotYet));
     assert_ne!(count(&sim, |event| matches!(event, GossipEvent::CertificateRequested { .. })), 0, "it asks by itself");
     renew(&mut sim, 101, NOW);
-    assert_eq!(seen(&sim), (Serial(101), CertificateStatus::Full));
+    assert_eq!(seen(&sim), (SerialNumber(101), CertificateStatus::Full));
 }
 
 #[test]
@@ -199,11 +204,12 @@ fn member_that_has_not_adopted_its_reissued_certificate_still_needs_the_old_key(
 #[test]
 fn reissued_certificate_counts_once_it_begins_and_only_from_an_issuer() {
     let mut sim = running_cluster(3, 309);
-    let dated = |serial, not_before| certify(&ca(1), Certificate { serial: Serial(serial), not_before, ..said(1) });
+    let dated =
+        |serial, not_before| certify(&ca(1), Certificate { serial: SerialNumber(serial), not_before, ..said(1) });
     sim.nodes[2].gossip.publish_reissued(&dated(100, NOW), sim.now);
     sim.nodes[0].gossip.publish_reissued(&dated(101, NOW + 600), sim.now);
     sim.run_for(SECOND * 3);
     assert_eq!(sim.nodes[1].gossip.certificate().map(|held| held.certificate.serial), Some(said(1).serial));
     set_time(&mut sim, NOW + 600);
-    assert_eq!(seen(&sim), (Serial(101), CertificateStatus::Full));
+    assert_eq!(seen(&sim), (SerialNumber(101), CertificateStatus::Full));
 }

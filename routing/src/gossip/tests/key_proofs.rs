@@ -3,7 +3,7 @@
 use overlay_wire::gossip::body::FEATURE_KEY_PROOFS;
 use overlay_wire::gossip::envelope::SEALED;
 use overlay_wire::gossip::key_proof::{self, KeyProof};
-use overlay_wire::gossip::{Message, PlainStatus};
+use overlay_wire::gossip::{GossipMessage, PlainStatus};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::certified::SECOND;
@@ -59,7 +59,7 @@ fn proof(sim: &mut Sim, from: usize, to: usize) -> KeyProof {
 fn present(sim: &mut Sim, from: usize, proof: &KeyProof) {
     let mut bytes = Vec::new();
     key_proof::encode(proof, &mut bytes);
-    Message::Probe { nonce: 1, plain: PlainStatus::Unknown }.encode(&mut bytes);
+    GossipMessage::Probe { nonce: 1, plain: PlainStatus::Unknown }.encode(&mut bytes);
 
     let gossip = &mut sim.nodes[from].gossip;
     let pair = gossip.transport.peers.get_mut(&key(JUDGE).host_id()).unwrap().pair.as_mut().unwrap();

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_wire::gossip::body::{FEATURE_KEY_REPLACEMENT, FEATURE_PODS};
-use overlay_wire::gossip::pod_message::{Occasion, PodRecordChunk};
+use overlay_wire::gossip::pod_message::{PodRecordChunk, SendReason};
 use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_workload};
-use overlay_wire::gossip::{Message, PodMessage, RecordKind};
+use overlay_wire::gossip::{GossipMessage, PodMessage, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::kubernetes::policy::{NamedPort, Pod, PolicyProtocol, Workload};
-use overlay_wire::membership::{Certificate, Serial};
+use overlay_wire::membership::{Certificate, SerialNumber};
 
 use super::certified::{SECOND, all_know_all, announce, bare, ca, certify, issuer, membership, revoke, said};
 use super::replacement::{DAY, age, box_key};
@@ -115,7 +115,7 @@ fn sent_by(sim: &mut Sim, at: usize, call: impl FnOnce(&mut Sim)) -> usize {
 }
 
 fn send(sim: &mut Sim, from: usize, to: usize, message: PodMessage) {
-    sim.nodes[from].gossip.transport.send(key(to).host_id(), &Message::Pods(message));
+    sim.nodes[from].gossip.transport.send(key(to).host_id(), &GossipMessage::Pods(message));
     sim.run_for(AT_ONCE);
 }
 
@@ -127,7 +127,7 @@ fn head(owner: usize, address: IpAddr) -> PodRecordHead {
 fn update(address: IpAddr, signer: usize, head: PodRecordHead) -> PodMessage {
     let mut record = encode_workload(&pod("made-up")).unwrap();
     record.extend(key(signer).sign(&head.signed_bytes(&cluster_id("prod"), &record)));
-    PodMessage::Records { occasion: Occasion::Update, version: 50, pieces: PodRecordChunk::cut(address, 50, &record) }
+    PodMessage::Records { occasion: SendReason::Update, version: 50, pieces: PodRecordChunk::cut(address, 50, &record) }
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn pods_are_forgotten_when_their_node_loses_its_standing_or_prefix() {
     let losses: [fn(&mut Sim); 3] = [
         |sim| revoke(sim, &mut issuer(sim), OWNER),
         |sim| {
-            let plain = certify(&ca(1), Certificate { serial: Serial(900), ..said(OWNER) });
+            let plain = certify(&ca(1), Certificate { serial: SerialNumber(900), ..said(OWNER) });
             sim.nodes[OWNER].gossip.set_certificate(plain, sim.now).unwrap();
         },
         |sim| {

@@ -1,7 +1,7 @@
 //! The cluster's policy in the store, and beside older releases. The first two members have the permission.
 
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::membership::{PolicyDocument, RevisionOrigin};
 
 use super::certified::{NOW, SECOND, issuer, revoke};
 use super::definitions::{cluster, join};
@@ -13,7 +13,7 @@ use crate::policy::{PolicyTracker, stored};
 
 fn document(port: u16) -> String {
     let rules = Some(format!("deny tcp/{port} from any to any\n"));
-    PolicyDocument { made: PolicyMade::Applied, rules, trial: None }.emit().unwrap()
+    PolicyDocument { made: RevisionOrigin::Applied, rules, trial: None }.emit().unwrap()
 }
 
 fn apply(sim: &mut Sim, node: usize, port: u16) {

@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Rights, Serial, SerialRanges};
+use overlay_wire::membership::{
+    AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, MemberRights, SerialNumber, SerialRanges,
+};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
@@ -113,7 +115,7 @@ fn recovery_undoes_a_thiefs_admissions_revocations_and_rotation() {
     intruder.set_membership(membership(5, certificate, &[0]), sim.now).expect("valid");
     sim.push(intruder, address(5));
     let now = sim.now;
-    let promoted = Certificate { serial: Serial(900), rights: Rights::POLICY, ..said(2) };
+    let promoted = Certificate { serial: SerialNumber(900), rights: MemberRights::POLICY, ..said(2) };
     sim.nodes[2].gossip.set_certificate(certify(&ca(1), promoted), now).expect("its own");
     sim.run_until(SECOND * 10, all_know_all);
 
@@ -150,7 +152,7 @@ fn recovery_undoes_a_thiefs_admissions_revocations_and_rotation() {
         assert!(!is_member(&sim, 0, at) && !is_member(&sim, 5, at), "the stolen issuer and the intruder are out");
         assert!(owner(&sim, at, "10.42.3.1").is_some() && owner(&sim, at, "10.42.6.1").is_none());
     }
-    assert_eq!(sim.nodes[2].gossip.certificate().expect("certified").certificate.rights, Rights::NONE);
+    assert_eq!(sim.nodes[2].gossip.certificate().expect("certified").certificate.rights, MemberRights::NONE);
     assert!(!issuer.slice().is_free(&prefix("10.42.1.0/24")) && issuer.slice().is_free(&prefix("10.42.6.0/24")));
 }
 
@@ -326,7 +328,7 @@ fn damaged_decisions_are_refused() {
 fn member_that_a_thief_removes_as_short_lived_is_kept() {
     let mut sim = prepared(3, 9);
     let labels = [(EPHEMERAL_LABEL.to_owned(), "60".to_owned())].into();
-    let short_lived = certify(&ca(1), Certificate { serial: Serial(900), labels, ..said(2) });
+    let short_lived = certify(&ca(1), Certificate { serial: SerialNumber(900), labels, ..said(2) });
     let now = sim.now;
     sim.nodes[0].gossip.publish_reissued(&short_lived, now);
     sim.run_until(SECOND * 10, Sim::converged);
@@ -348,7 +350,7 @@ fn flood_of_admissions_and_changes_pushes_no_rightful_member_out_of_the_history(
     for change in 0..40 {
         set_time(&mut sim, THEFT + change);
         let labels = [("change".to_owned(), change.to_string())].into();
-        let certificate = certify(&ca(1), Certificate { serial: Serial(100 + change), labels, ..said(2) });
+        let certificate = certify(&ca(1), Certificate { serial: SerialNumber(100 + change), labels, ..said(2) });
         let now = sim.now;
         sim.nodes[2].gossip.set_certificate(certificate, now).expect("its own");
         sim.run_until(SECOND * 10, Sim::converged);

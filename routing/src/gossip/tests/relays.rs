@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::envelope::join_header;
-use overlay_wire::membership::{Certificate, Labels};
+use overlay_wire::membership::{Certificate, MemberLabels};
 use overlay_wire::relay::{FROM_RELAY, HEADER_BYTES, TO_RELAY};
 
 use super::certified::{SECOND, all_know_all, ca, certify, cluster, said};
@@ -188,7 +188,7 @@ fn nothing_is_relayed_unless_all_three_hosts_agree() {
 #[test]
 fn label_confines_relaying() {
     let mut sim = with_relays(cluster(5, 1));
-    let labelled = Certificate { labels: Labels::from([("role".to_owned(), "relay".to_owned())]), ..said(3) };
+    let labelled = Certificate { labels: MemberLabels::from([("role".to_owned(), "relay".to_owned())]), ..said(3) };
     let now = sim.now;
     sim.nodes[3].gossip.set_certificate(certify(&ca(1), labelled), now).unwrap();
     let settings = RelaySettings { label: Some(("role".to_owned(), "relay".to_owned())), ..RelaySettings::default() };

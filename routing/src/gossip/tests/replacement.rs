@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use overlay_wire::gossip::Message;
+use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::{
     FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT, FEATURE_RELAYS, FEATURE_USES_RELAYS,
 };
@@ -216,7 +216,7 @@ fn former_key_opens_nothing_after_the_overlap() {
     let former = box_key(&sim, 0, 0);
     let mut hold_back = |from: usize| {
         let gossip = &mut sim.nodes[from].gossip;
-        gossip.transport.send(key(1 - from).host_id(), &Message::ClockRequest { nonce: 1 });
+        gossip.transport.send(key(1 - from).host_id(), &GossipMessage::ClockRequest { nonce: 1 });
         gossip.poll_transmit().unwrap().bytes
     };
     let early = [hold_back(0), hold_back(1)];

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::{Certificate, Serial};
+use overlay_wire::membership::{Certificate, SerialNumber};
 use overlay_wire::service::{Health, Instance, Registration};
 
 use super::certified::{all_know_all, ca, certify, cluster, said};
@@ -72,7 +72,7 @@ fn instances_of_a_host_that_starts_anew_are_never_missing() {
 fn virtual_host_names_need_the_grant_too() {
     let mut sim = cluster(2, 63);
     let labels = [(SERVICES_LABEL.to_owned(), "web*".to_owned())].into();
-    let limited = certify(&ca(1), Certificate { serial: Serial(90), labels, ..said(1) });
+    let limited = certify(&ca(1), Certificate { serial: SerialNumber(90), labels, ..said(1) });
     sim.nodes[1].gossip.set_certificate(limited, sim.now).expect("its own");
     sim.run_until(SECOND * 10, all_know_all);
     for key in VIRTUAL_HOST_KEYS {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody};
+use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody};
 
 use super::sim::{Sim, address, key, member, prefix};
 use crate::gossip::{Gossip, GossipEvent, MemberState, Transmit, cluster_id};
@@ -31,7 +31,7 @@ fn signed(index: usize, kind: RecordKind, shard: u16, body: Vec<u8>) -> Record {
 }
 
 /// Delivers another node's message to node 0, and returns what node 0 sends in response.
-fn ask(sim: &mut Sim, from: usize, message: &Message) -> Vec<Transmit> {
+fn ask(sim: &mut Sim, from: usize, message: &GossipMessage) -> Vec<Transmit> {
     let (now, to) = (sim.now, sim.id(0));
     let gossip = &mut sim.nodes[from].gossip;
     sent(gossip);
@@ -85,7 +85,7 @@ fn member_that_asks_for_probes_of_others_gets_few() {
     let mut sim = running_cluster(4, 93);
     let target = sim.id(2);
     let mut probes = |from: usize, nonce: u64| {
-        let answers = ask(&mut sim, from, &Message::IndirectProbe { nonce, target });
+        let answers = ask(&mut sim, from, &GossipMessage::IndirectProbe { nonce, target });
         answers.iter().filter(|transmit| transmit.to == address(2)).count()
     };
     let made: usize = (0..1000).map(|nonce| probes(1, nonce)).sum();
@@ -110,7 +110,7 @@ fn records_on_request_are_no_more_than_the_member_takes() {
     let mut sim = running_cluster(3, 95);
     let now = sim.now;
     let records: Vec<Record> = (0..50).map(|shard| signed(2, RecordKind(99), shard, vec![7; 900])).collect();
-    let query = Message::Want(records.iter().map(|record| record.key).collect());
+    let query = GossipMessage::Want(records.iter().map(|record| record.key).collect());
     records.into_iter().for_each(|record| sim.nodes[0].gossip.accept_record(record, now));
     let bytes = |sim: &mut Sim, from: usize| -> usize {
         ask(sim, from, &query).iter().map(|transmit| transmit.bytes.len()).sum()
@@ -127,7 +127,7 @@ fn records_on_request_are_no_more_than_the_member_takes() {
 #[test]
 fn digests_of_one_member_leave_others_their_answers() {
     let mut sim = running_cluster(3, 96);
-    let digest = Message::Digest(Box::new([1; 64]));
+    let digest = GossipMessage::Digest(Box::new([1; 64]));
     let answered = (0..100).filter(|_| !ask(&mut sim, 1, &digest).is_empty()).count();
     assert!((1..=8).contains(&answered), "{answered} digests at once");
     assert!(!ask(&mut sim, 2, &digest).is_empty());

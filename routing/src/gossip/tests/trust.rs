@@ -1,7 +1,7 @@
 //! Final decisions about keys and revocations, competing successors, and members that are cut off when they expire.
 
 use overlay_wire::gossip::{Record, RecordKind};
-use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Serial, SerialRanges};
+use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, SerialNumber, SerialRanges};
 
 use super::certified::{
     DAY, NOW, SECOND, all_know_all, bare, ca, certify, cluster, is_member, issuer, membership, owner, revoke, said,
@@ -53,7 +53,7 @@ pub(super) fn restart(sim: &mut Sim, index: usize) {
 }
 
 fn renew_with(sim: &mut Sim, by: u8, index: usize) {
-    let serial = Serial(u64::from(by) * 100 + index as u64);
+    let serial = SerialNumber(u64::from(by) * 100 + index as u64);
     let now = sim.now;
     let certificate = certify(&ca(by), Certificate { serial, ..said(index) });
     sim.nodes[index].gossip.set_certificate(certificate, now).expect("its key is trusted");
@@ -171,7 +171,7 @@ fn removal_outlasts_its_rewritten_record_and_a_restart() {
     };
 
     for at in 0..2 {
-        publish(&mut sim, at, vec![removal(1, said(2).admitted), removal(2, Serial(99))]);
+        publish(&mut sim, at, vec![removal(1, said(2).admitted), removal(2, SerialNumber(99))]);
         restart(&mut sim, at);
     }
     sim.run_for(SECOND * 20);
@@ -267,7 +267,7 @@ fn expired_member_is_cut_off_on_request_until_it_renews() {
         _ => None,
     });
     let (host, nonce) = request.expect("it can still ask");
-    let renewed = certify(&ca(1), Certificate { serial: Serial(500), ..said(2) });
+    let renewed = certify(&ca(1), Certificate { serial: SerialNumber(500), ..said(2) });
     let now = sim.now;
     sim.nodes[0].gossip.answer_certificate_request(host, nonce, renewed, now);
     sim.run_until(SECOND * 70, |sim| owner(sim, 0, "10.42.3.1").is_some() && owner(sim, 2, "172.20.1.1").is_some());

@@ -4,13 +4,14 @@ use std::fmt::Write as _;
 
 use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::envelope::{
-    Content, IntroduceAckContent, IntroduceContent, introduce_ack_header, introduce_header, sealed_header,
+    IntroduceAckContent, IntroduceContent, SealedContent, introduce_ack_header, introduce_header, sealed_header,
 };
 use overlay_wire::gossip::{
-    HostBody, Message, PlainStatus, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody,
+    GossipMessage, HostBody, PlainStatus, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody,
 };
 use overlay_wire::membership::{
-    Admission, AuthorityBody, Certificate, ClusterSettings, JoinAnswer, JoinContent, Labels, Rights, Serial, TokenId,
+    AuthorityBody, Certificate, ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, MemberLabels, MemberRights,
+    SerialNumber, TokenId,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Mtu};
@@ -90,8 +91,8 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
     vectors.push(("B to A tag", back.tag(&shared).to_vec()));
     vectors.push(("GRE key", lower.gre_key(&shared).to_be_bytes().to_vec()));
     let mut probe = Vec::new();
-    Message::Probe { nonce: 0x0102_0304_0506_0708, plain: PlainStatus::Unknown }.encode(&mut probe);
-    let content = Content { boot_epoch: 5, sequence: 1, message: &probe }.encode();
+    GossipMessage::Probe { nonce: 0x0102_0304_0506_0708, plain: PlainStatus::Unknown }.encode(&mut probe);
+    let content = SealedContent { boot_epoch: 5, sequence: 1, message: &probe }.encode();
     let nonce = [0x3a; 24];
     vectors.push(("sealed probe content", content.clone()));
     vectors.push((
@@ -147,16 +148,16 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
 /// Authority, certificate, token and join exchange: B is the issuer, A joins.
 fn membership_vectors(a: &IdentityKey, b: &IdentityKey, cluster: &[u8; 32]) -> Vec<(&'static str, Vec<u8>)> {
     let ca = CaKey::from_bytes(&[0x0c; 32]);
-    let certificate = |key: &IdentityKey, name: &str, number: u8, rights: Rights| {
+    let certificate = |key: &IdentityKey, name: &str, number: u8, rights: MemberRights| {
         let certificate = Certificate {
             ca: ca.id(),
             identity: *key.public().as_bytes(),
             name: name.into(),
-            serial: Serial(number.into()),
-            admitted: Serial(number.into()),
+            serial: SerialNumber(number.into()),
+            admitted: SerialNumber(number.into()),
             grants: vec![Grant::explicit(prefix(&format!("10.42.{number}.0/24")))],
             max_prefixes: 64,
-            labels: Labels::from([("role".into(), "web".into())]),
+            labels: MemberLabels::from([("role".into(), "web".into())]),
             rights,
             not_before: 1_800_000_000,
             not_after: 1_802_592_000,
@@ -184,10 +185,10 @@ fn membership_vectors(a: &IdentityKey, b: &IdentityKey, cluster: &[u8; 32]) -> V
     let mut join =
         JoinContent { identity: *a.public().as_bytes(), name: "h1".into(), secret: *token.secret, signature: [0; 64] };
     join.signature = a.sign(&join_signed_bytes(&transcript, &join.unsigned_bytes()));
-    let answer = JoinAnswer::Admitted(Box::new(Admission {
+    let answer = JoinAnswer::Admitted(Box::new(JoinAdmission {
         ca: *ca.public().as_bytes(),
         other_ca: None,
-        certificate: certificate(a, "h1", 1, Rights::NONE),
+        certificate: certificate(a, "h1", 1, MemberRights::NONE),
         settings: ClusterSettings {
             name: "prod".into(),
             pool: vec![prefix("10.42.0.0/16")],
@@ -196,7 +197,7 @@ fn membership_vectors(a: &IdentityKey, b: &IdentityKey, cluster: &[u8; 32]) -> V
             policy_default: DefaultPolicy::Members,
             mtu: None,
         },
-        issuer: certificate(b, "h2", 2, Rights::ISSUER | Rights::POLICY),
+        issuer: certificate(b, "h2", 2, MemberRights::ISSUER | MemberRights::POLICY),
         endpoints: token.endpoints.clone(),
     }));
     let nonce = [0x3a; 24];
@@ -204,7 +205,7 @@ fn membership_vectors(a: &IdentityKey, b: &IdentityKey, cluster: &[u8; 32]) -> V
     vec![
         ("authority key", ca.public().as_bytes().to_vec()),
         ("authority id", ca.id().0.to_vec()),
-        ("A certificate", certificate(a, "h1", 1, Rights::NONE).to_bytes()),
+        ("A certificate", certificate(a, "h1", 1, MemberRights::NONE).to_bytes()),
         ("AUTHORITY record", encoded(&ca.record(cluster, 1, 1, &revoked).expect("fits"))),
         ("token text, in ASCII", token.to_text().as_bytes().to_vec()),
         ("token secret digest", digest.to_vec()),

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::membership::Regrant;
+use overlay_wire::membership::RegrantRequest;
 
 use crate::definitions::DefinitionEntry;
 
@@ -17,7 +17,7 @@ const SETTLING_MS: u64 = 5000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GrantDifference {
     /// The change that makes the certificate agree.
-    pub request: Regrant,
+    pub request: RegrantRequest,
     /// The version in the store.
     pub version: Arc<DefinitionEntry>,
     /// The time at which the version was written or its trial lapsed, in Unix milliseconds.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_wire::definition::{Content, Trial};
+use overlay_wire::definition::{Content, EntryTrial};
 use overlay_wire::gossip::Grant;
 use overlay_wire::membership::{Certificate, GrantAction};
 use overlay_wire::{HostId, Prefix};
@@ -157,7 +157,7 @@ fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, 
 
         let text_in = |networks: &BTreeSet<Prefix>| networks.contains(prefix).then(|| member.host.to_string());
         let before = running.map_or_else(|| text_in(&current), |trial| trial.before.clone());
-        let trial = trial_ms.map(|trial_ms| Trial { until_ms: now_ms.saturating_add(trial_ms), before });
+        let trial = trial_ms.map(|trial_ms| EntryTrial { until_ms: now_ms.saturating_add(trial_ms), before });
         edits.push(member.write(*prefix, Content { text: text_in(&desired), trial }));
     }
     edits

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::ephemeral::FIRST_RANGE_CHUNK;
-use overlay_wire::membership::{AuthorityBody, Certificate, Serial, SerialRanges, authority_shard};
+use overlay_wire::membership::{AuthorityBody, Certificate, SerialNumber, SerialRanges, authority_shard};
 
 use super::{Issuer, IssuerError};
 use crate::membership::state::LedgerState;
@@ -56,12 +56,13 @@ impl Issuer {
         let Some(last) = removed.last_of_slot(self.slot()).filter(|_| self.twin().is_none()) else { return };
         let remaining = self.ephemeral_hosts().filter(|(host, _)| !self.state.revoked.contains(host));
         let admitted = remaining.map(|(_, held)| held.admitted);
-        let kept: BTreeSet<Serial> = admitted.filter(|serial| serial.slot() == self.slot() && *serial < last).collect();
+        let kept: BTreeSet<SerialNumber> =
+            admitted.filter(|serial| serial.slot() == self.slot() && *serial < last).collect();
 
-        let mut first = Serial(last.0 - last.counter() + 1);
+        let mut first = SerialNumber(last.0 - last.counter() + 1);
         for serial in kept {
-            removed.insert(first, Serial(serial.0.saturating_sub(1)));
-            first = Serial(serial.0 + 1);
+            removed.insert(first, SerialNumber(serial.0.saturating_sub(1)));
+            first = SerialNumber(serial.0 + 1);
         }
         removed.insert(first, last);
     }

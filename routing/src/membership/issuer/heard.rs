@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use overlay_wire::gossip::{Grant, GrantKind, Record, RecordKind};
 use overlay_wire::membership::issuer::MAX_FREE_BLOCKS;
-use overlay_wire::membership::{AuthorityBody, CaId, IssuerBody, Rights, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, CaId, IssuerBody, MemberRights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
 use super::{Issuer, MAX_ISSUED, MAX_REVOKED, PendingChange};
@@ -119,7 +119,7 @@ impl Issuer {
             let reported = self.heard.issuers.iter().find(|(issuer, _)| issuer == host);
             let theirs =
                 reported.map_or((certificate.ca, certificate.serial.slot()), |(_, body)| (body.ca, body.slot.into()));
-            Some(*host) != self.heard.host && certificate.rights.contains(Rights::ISSUER) && theirs == own
+            Some(*host) != self.heard.host && certificate.rights.contains(MemberRights::ISSUER) && theirs == own
         };
         self.heard.certificates.iter().filter(has_imported).map(|(host, _)| *host).collect()
     }

@@ -7,7 +7,8 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{
-    Admission, CaId, EPHEMERAL_LABEL, JoinAnswer, JoinContent, JoinRefusal, Rights, SignedCertificate, TokenId,
+    CaId, EPHEMERAL_LABEL, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, MemberRights, SignedCertificate,
+    TokenId,
 };
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
@@ -195,15 +196,21 @@ impl Issuer {
     }
 
     /// The marks that say how a joiner has come by its name. One that joins again under the same name keeps its own.
-    fn name_rights(&self, request: &TokenRequest, host: HostId, name: &str, privileged: &BTreeSet<String>) -> Rights {
+    fn name_rights(
+        &self,
+        request: &TokenRequest,
+        host: HostId,
+        name: &str,
+        privileged: &BTreeSet<String>,
+    ) -> MemberRights {
         let active = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
         let earlier = active.or(self.state().issued.get(&host)).map(|held| &held.certificate);
         match earlier.filter(|held| held.name == name) {
-            _ if request.is_for_node() => Rights::NONE,
-            _ if request.name.is_some() => Rights::NAME_GRANTED,
-            Some(held) => Rights(held.rights.0 & (Rights::NAME_GRANTED | Rights::NAME_CLAIMED).0),
-            None if privileged.contains(name) => Rights::NAME_CLAIMED,
-            None => Rights::NONE,
+            _ if request.is_for_node() => MemberRights::NONE,
+            _ if request.name.is_some() => MemberRights::NAME_GRANTED,
+            Some(held) => MemberRights(held.rights.0 & (MemberRights::NAME_GRANTED | MemberRights::NAME_CLAIMED).0),
+            None if privileged.contains(name) => MemberRights::NAME_CLAIMED,
+            None => MemberRights::NONE,
         }
     }
 
@@ -230,7 +237,7 @@ impl Issuer {
     ) -> Option<JoinAnswer> {
         let pinned = self.key_of(entry.ca)?;
         let other = self.trusted().into_iter().find(|key| *key != pinned);
-        Some(JoinAnswer::Admitted(Box::new(Admission {
+        Some(JoinAnswer::Admitted(Box::new(JoinAdmission {
             ca: *pinned.as_bytes(),
             other_ca: other.map(|key| *key.as_bytes()),
             certificate: certificate.clone(),

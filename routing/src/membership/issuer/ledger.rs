@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_wire::HostId;
-use overlay_wire::membership::{Serial, SignedCertificate};
+use overlay_wire::membership::{SerialNumber, SignedCertificate};
 
 use super::IssuerError;
 use crate::membership::BACKDATE_SECS;
@@ -56,7 +56,7 @@ fn eviction_reason(
         return None;
     };
     // A host with a newer certificate must have received the answer.
-    let may_ask_again = |(host, serial): (&HostId, &Serial)| {
+    let may_ask_again = |(host, serial): (&HostId, &SerialNumber)| {
         issued.get(host).map(|held| &held.certificate).is_some_and(|held| {
             let signed = held.not_before.saturating_add(BACKDATE_SECS);
             held.serial == *serial && signed.saturating_add(ANSWER_KEPT_SECS) > unix_now

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use overlay_wire::gossip::{Grant, GrantKind};
 use overlay_wire::kubernetes::{DNS_LABEL, GATEWAY_LABEL, NODE_LABEL};
-use overlay_wire::membership::{Certificate, Labels, Rights, SignedCertificate};
+use overlay_wire::membership::{Certificate, MemberLabels, MemberRights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
 use super::authority::add_revoked;
@@ -45,11 +45,11 @@ impl NodeAttributes {
         Some(Self { name: certificate.name.clone(), label, subnets })
     }
 
-    fn request(&self, rights: Rights) -> TokenRequest {
+    fn request(&self, rights: MemberRights) -> TokenRequest {
         TokenRequest {
             uses: 1,
             ttl_secs: NODE_TOKEN_SECS,
-            labels: Labels::from([(NODE_LABEL.to_owned(), self.label.clone())]),
+            labels: MemberLabels::from([(NODE_LABEL.to_owned(), self.label.clone())]),
             rights,
             name: Some(self.name.clone()),
             subnets: self.subnets.clone(),
@@ -109,7 +109,7 @@ impl Issuer {
         let mut next = self.next(0);
         check(&next, node)?;
         prune(&mut next, Some(&node.name), unix_now);
-        let token = self.add_token(&mut next, node.request(Rights::NONE), issuer, endpoints, random, unix_now)?;
+        let token = self.add_token(&mut next, node.request(MemberRights::NONE), issuer, endpoints, random, unix_now)?;
         Ok(PendingChange::new(next, token))
     }
 
@@ -138,7 +138,7 @@ impl Issuer {
         node: &NodeAttributes,
         unix_now: u64,
     ) -> Result<Option<PendingChange<()>>, IssuerError> {
-        let (host, rights) = (identity.host_id(), Rights::ISSUER | Rights::POLICY);
+        let (host, rights) = (identity.host_id(), MemberRights::ISSUER | MemberRights::POLICY);
         let mut next = self.next(0);
         let is_this_node = |held: &Certificate| NodeAttributes::of(held, &self.settings().pool).as_ref() == Some(node);
         let own = nodes(&next).find(|(known, _)| *known == host).map(|(_, signed)| signed.certificate.clone());
@@ -156,10 +156,11 @@ impl Issuer {
                 self.certify(&mut next, identity, &node.name, &node.request(rights), unix_now)?;
             }
         }
-        let former = nodes(&next).filter(|(other, held)| *other != host && held.certificate.rights != Rights::NONE);
+        let former =
+            nodes(&next).filter(|(other, held)| *other != host && held.certificate.rights != MemberRights::NONE);
         let former: Vec<_> = former.map(|(other, held)| (other, held.certificate.clone())).collect();
         for (other, held) in former {
-            self.reissue_in(&mut next, other, Certificate { rights: Rights::NONE, ..held }, unix_now)?;
+            self.reissue_in(&mut next, other, Certificate { rights: MemberRights::NONE, ..held }, unix_now)?;
         }
         Ok((next.issued != self.state.issued).then(|| PendingChange::new(next, ())))
     }

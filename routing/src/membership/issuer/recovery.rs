@@ -2,7 +2,7 @@
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Grant, GrantKind};
-use overlay_wire::membership::{Certificate, Rights};
+use overlay_wire::membership::{Certificate, MemberRights};
 
 use super::authority::add_revoked;
 use super::{Issuer, IssuerError, MAX_REVOKED};
@@ -41,9 +41,9 @@ impl Issuer {
         for member in plan.members() {
             let mut certificate = member.certificate.certificate.clone();
             certificate.rights = if plan.own.as_ref().is_some_and(|own| own.host == member.host) {
-                certificate.rights | Rights::ISSUER | Rights::POLICY
+                certificate.rights | MemberRights::ISSUER | MemberRights::POLICY
             } else {
-                Rights(certificate.rights.0 & !Rights::ISSUER.0)
+                MemberRights(certificate.rights.0 & !MemberRights::ISSUER.0)
             };
             let mut given = subnets(&certificate);
             given.retain(|subnet| state.slice.exclude(subnet));

@@ -1,6 +1,6 @@
 //! New certificates for existing members: renewals, added rights, and changed grants.
 
-use overlay_wire::membership::{Certificate, GrantAction, Rights, SignedCertificate};
+use overlay_wire::membership::{Certificate, GrantAction, MemberRights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 
 use super::{Issuer, IssuerError, MAX_ISSUED, PendingChange, take_serial};
@@ -18,7 +18,7 @@ impl Issuer {
         held: &SignedCertificate,
         unix_now: u64,
     ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
-        self.renew_with(held, Rights::NONE, unix_now)
+        self.renew_with(held, MemberRights::NONE, unix_now)
     }
 
     /// Renews a member's certificate with additional rights, as a host does for itself when it becomes an issuer.
@@ -28,7 +28,7 @@ impl Issuer {
     pub fn renew_with(
         &self,
         held: &SignedCertificate,
-        more: Rights,
+        more: MemberRights,
         unix_now: u64,
     ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let (host, mut certificate) = self.newest(held, unix_now)?;
@@ -43,11 +43,11 @@ impl Issuer {
     pub fn renew_without(
         &self,
         held: &SignedCertificate,
-        withdrawn: Rights,
+        withdrawn: MemberRights,
         unix_now: u64,
     ) -> Result<PendingChange<SignedCertificate>, IssuerError> {
         let (host, mut certificate) = self.newest(held, unix_now)?;
-        certificate.rights = Rights(certificate.rights.0 & !withdrawn.0);
+        certificate.rights = MemberRights(certificate.rights.0 & !withdrawn.0);
         self.reissue(host, certificate, unix_now)
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::definition::{Author, Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionAuthor};
 use overlay_wire::membership::GrantAction::{self, End, Give};
 use rand_core::SeedableRng as _;
 
@@ -21,7 +21,7 @@ struct Cluster {
 }
 
 fn name(text: &str) -> GrantName {
-    GrantName::parse(&Key::new(Kind::GRANT, text)).unwrap()
+    GrantName::parse(&DefinitionId::new(DefinitionKind::GRANT, text)).unwrap()
 }
 
 impl Cluster {
@@ -55,7 +55,7 @@ impl Cluster {
     fn store(&mut self, edits: Vec<DefinitionEdit>) {
         self.now += 10;
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(self.now);
-        let author = Author { host: key(200).host_id(), name: "first".to_owned() };
+        let author = VersionAuthor { host: key(200).host_id(), name: "first".to_owned() };
         let versions =
             DefinitionEditor::default().versions_for(edits, &self.definitions, &author, self.now * 1000, &mut rng);
         self.definitions

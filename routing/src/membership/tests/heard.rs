@@ -114,7 +114,7 @@ fn restored_issuer_gives_nothing_again_and_takes_no_token_of_before() {
 /// In the previous release, members do not keep the ledger's version and issuers do not publish it.
 #[test]
 fn unknown_serial_proves_a_restore_unless_another_issuer_has_the_slot() {
-    for (rights, withdrawn) in [(Rights::NONE, 1), (Rights::ISSUER, 0)] {
+    for (rights, withdrawn) in [(MemberRights::NONE, 1), (MemberRights::ISSUER, 0)] {
         let mut bench = Bench::new(&["10.42.0.0/16"]);
         let (first, mut members) = (key(200).host_id(), Members::default());
         bench.invite(request(1), 1);
@@ -229,13 +229,13 @@ fn renewal_does_not_bring_back_a_right_that_was_taken_away() {
         let pending = bench.issuer.admit(&key(1).public(), "h1", &TokenRequest { rights, ..request(1) }, at);
         bench.issuer.commit(pending.expect("room")).expect("fresh")
     };
-    let before = admit(&mut bench, Rights::POLICY, NOW);
-    let since = admit(&mut bench, Rights::NONE, NOW + 60);
+    let before = admit(&mut bench, MemberRights::POLICY, NOW);
+    let since = admit(&mut bench, MemberRights::NONE, NOW + 60);
     let renew = |shown| bench.issuer.renew(shown, NOW + 120).map(drop);
     assert_eq!((renew(&before), renew(&since)), (Ok(()), Ok(())));
     let pending = bench.issuer.renew(&before, NOW + 120).expect("known");
     let renewed = bench.issuer.commit(pending).expect("fresh").certificate;
-    assert_eq!((renewed.rights, renewed.serial > since.certificate.serial), (Rights::NONE, true));
+    assert_eq!((renewed.rights, renewed.serial > since.certificate.serial), (MemberRights::NONE, true));
 }
 
 /// Members keep 512 records of one authority, and the highest shards go first.

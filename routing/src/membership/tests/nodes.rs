@@ -63,7 +63,7 @@ fn node_gets_its_name_and_exactly_its_subnets() {
     let capacity = bench.issuer.room();
     let certificate = join(&mut bench, &node, 1);
     assert_eq!(NodeAttributes::of(&certificate, &bench.issuer.settings().pool), Some(node));
-    assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, Rights::NONE, capacity));
+    assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, MemberRights::NONE, capacity));
 }
 
 #[test]
@@ -90,7 +90,9 @@ fn invitation_by_a_person_has_neither_labels_nor_subnets_of_nodes() {
         Some(IssuerError::NoSubnet)
     );
     for label in [NODE_LABEL, GATEWAY_LABEL, DNS_LABEL] {
-        assert!(invite(TokenRequest { labels: Labels::from([(label.into(), "x".into())]), ..request(1) }).is_some());
+        assert!(
+            invite(TokenRequest { labels: MemberLabels::from([(label.into(), "x".into())]), ..request(1) }).is_some()
+        );
     }
 }
 
@@ -126,12 +128,15 @@ fn new_issuer_takes_the_rights_of_the_former_one() {
     apply(&mut bench, change);
     join(&mut bench, &second, 2);
     let shown = held(&bench, 1);
-    assert!(shown.certificate.rights.contains(Rights::ISSUER | Rights::POLICY));
+    assert!(shown.certificate.rights.contains(MemberRights::ISSUER | MemberRights::POLICY));
     assert!(bench.issuer.take_over(&key(1).public(), &first, NOW).expect("possible").is_none());
 
     let change = bench.issuer.take_over(&key(2).public(), &second, NOW);
     apply(&mut bench, change);
-    assert_eq!([1, 2].map(|n| held(&bench, n).certificate.rights), [Rights::NONE, Rights::ISSUER | Rights::POLICY]);
+    assert_eq!(
+        [1, 2].map(|n| held(&bench, n).certificate.rights),
+        [MemberRights::NONE, MemberRights::ISSUER | MemberRights::POLICY]
+    );
     let certificates = vec![(key(1).host_id(), shown), (key(2).host_id(), held(&bench, 2))];
     bench.issuer.hear(ClusterState { certificates, ..ClusterState::default() });
     assert_eq!(bench.issuer.unpublished(), [held(&bench, 1)]);

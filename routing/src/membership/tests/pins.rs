@@ -9,7 +9,7 @@ use crate::membership::join_keys::{JoinKeys, JoinTranscript};
 
 #[test]
 fn well_sealed_admission_by_another_authority_or_issuer_is_ignored() {
-    let rights = TokenRequest { rights: Rights::ISSUER | Rights::POLICY, ..request(1) };
+    let rights = TokenRequest { rights: MemberRights::ISSUER | MemberRights::POLICY, ..request(1) };
     let certify_issuer = |issuer: &mut Issuer, n: u8, name: &str| {
         let pending = issuer.admit(&key(n).public(), name, &rights, NOW).expect("room");
         issuer.commit(pending).expect("fresh")

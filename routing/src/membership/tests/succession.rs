@@ -40,8 +40,8 @@ fn blocks_of_a_demoted_issuer_return_without_subnets_in_use() {
 #[test]
 fn renewal_of_an_old_certificate_brings_no_right_back() {
     let Bench { mut issuer, certificate, .. } = Bench::new(&["10.42.0.0/16"]);
-    issuer.commit(issuer.renew_without(&certificate, Rights::POLICY, NOW).unwrap()).unwrap();
+    issuer.commit(issuer.renew_without(&certificate, MemberRights::POLICY, NOW).unwrap()).unwrap();
 
     let renewed = issuer.commit(issuer.renew(&certificate, NOW).unwrap()).unwrap();
-    assert_eq!(renewed.certificate.rights, Rights::ISSUER);
+    assert_eq!(renewed.certificate.rights, MemberRights::ISSUER);
 }

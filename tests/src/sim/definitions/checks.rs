@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::message::MAX_LISTED;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::cluster::DefinitionCluster;
 use super::command::Intent;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const COMMANDS_PER_AUTHOR: usize = 2;
 
 /// Has all authors increase one definition at once, and checks the sum (S20).
-pub(crate) fn require_all_count(cluster: &mut DefinitionCluster, key: &Key) -> Result<(), Box<Violation>> {
+pub(crate) fn require_all_count(cluster: &mut DefinitionCluster, key: &DefinitionId) -> Result<(), Box<Violation>> {
     wait_until_idle(cluster)?;
     let mut sum = number_at(reference(cluster), key, u64::MAX).unwrap_or(0);
 
@@ -48,13 +48,13 @@ pub(crate) fn require_all_count(cluster: &mut DefinitionCluster, key: &Key) -> R
 /// Has two authors apply different files with `--prune` at once (S28).
 pub(crate) fn require_one_prune(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
     for author in 0..2 {
-        cluster.submit(author, Intent::Prune(Key::new(Kind::SETTINGS, format!("file-{author}"))));
+        cluster.submit(author, Intent::Prune(DefinitionId::new(DefinitionKind::SETTINGS, format!("file-{author}"))));
     }
     wait_until_idle(cluster)?;
     wait_until_same(cluster)?;
 
     let left: Vec<_> =
-        texts(reference(cluster), u64::MAX).into_keys().filter(|key| key.kind == Kind::SETTINGS).collect();
+        texts(reference(cluster), u64::MAX).into_keys().filter(|key| key.kind == DefinitionKind::SETTINGS).collect();
     if left.len() != 1 {
         return Err(cluster.world.violation(("S28", format!("two files have left {left:?}"))));
     }
@@ -92,14 +92,14 @@ pub(crate) fn require_cheap_change(cluster: &mut DefinitionCluster) -> Result<u6
 
     cluster.submit(0, Intent::Increase(many_sites(), 1));
     wait_until_idle(cluster)?;
-    measure_change(cluster, vec![key_of(Kind::SITE)])
+    measure_change(cluster, vec![key_of(DefinitionKind::SITE)])
 }
 
-pub(super) fn many_sites() -> Vec<Key> {
-    (0..=MAX_LISTED).map(|number| Key::new(Kind::SITE, format!("site-{number}.test"))).collect()
+pub(super) fn many_sites() -> Vec<DefinitionId> {
+    (0..=MAX_LISTED).map(|number| DefinitionId::new(DefinitionKind::SITE, format!("site-{number}.test"))).collect()
 }
 
-pub(super) fn measure_change(cluster: &mut DefinitionCluster, keys: Vec<Key>) -> Result<u64, Box<Violation>> {
+pub(super) fn measure_change(cluster: &mut DefinitionCluster, keys: Vec<DefinitionId>) -> Result<u64, Box<Violation>> {
     let sent = |cluster: &DefinitionCluster| cluster.world.traffic().iter().map(|traffic| traffic.bytes).sum::<u64>();
     let before = sent(cluster);
 
@@ -191,7 +191,7 @@ fn find_troubled(cluster: &DefinitionCluster) -> Option<usize> {
     None
 }
 
-fn texts(definitions: &Definitions, now_ms: u64) -> BTreeMap<&Key, &str> {
+fn texts(definitions: &Definitions, now_ms: u64) -> BTreeMap<&DefinitionId, &str> {
     current_versions(definitions).filter_map(|entry| Some((entry.key(), entry.text_at(now_ms)?))).collect()
 }
 

@@ -11,7 +11,7 @@ use overlay_director::ClockReading;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_routing::gossip::{DeliveryOutcome, Gossip};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind, TrialId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 
 use super::model::{Case, Model};
 use super::texts::{MODULUS, number_at, policy_on_trial, text_of};
@@ -24,12 +24,12 @@ pub(super) const TRIAL: Duration = Duration::from_secs(4);
 #[derive(Debug, Clone)]
 pub(crate) enum Intent {
     /// Reads definitions, and adds to their numbers. A missing one counts as zero.
-    Increase(Vec<Key>, u8),
+    Increase(Vec<DefinitionId>, u8),
     /// The same on trial.
-    Try(Vec<Key>, u8),
-    Remove(Vec<Key>),
+    Try(Vec<DefinitionId>, u8),
+    Remove(Vec<DefinitionId>),
     /// Writes one definition, and removes all others of its kind.
-    Prune(Key),
+    Prune(DefinitionId),
     /// Ends one trial, or all.
     EndTrials(TrialVerdict, Option<TrialId>),
     /// Accepts all losses.
@@ -97,7 +97,7 @@ impl Command {
             }
             Step::AwaitLock(read) => match self.intent {
                 Intent::EndTrials(verdict, id) => {
-                    let ruling = EndTrialRequest { verdict, kinds: &Kind::ALL, id };
+                    let ruling = EndTrialRequest { verdict, kinds: &DefinitionKind::ALL, id };
                     Step::Sign(self.rule(&ruling, gossip.definitions(), own_trials, now.unix_ms))
                 }
                 _ => Step::Sign(self.intent.edits(read, gossip.definitions(), now.unix_ms)),
@@ -126,7 +126,7 @@ impl Command {
                 self.is_saved = disk.save_definitions(&next);
 
                 // A full disk does not stop a change of the policy alone.
-                if !self.is_saved && entries.iter().any(|entry| entry.key().kind != Kind::POLICY) {
+                if !self.is_saved && entries.iter().any(|entry| entry.key().kind != DefinitionKind::POLICY) {
                     model.cases.push(Case::DiskFull);
                     self.has_failed = true;
                     return Progress::Unchanged;
@@ -206,24 +206,26 @@ impl Intent {
     }
 }
 
-fn increase(proposal: &Proposal, keys: &[Key], amount: u8) -> Vec<DefinitionEdit> {
+fn increase(proposal: &Proposal, keys: &[DefinitionId], amount: u8) -> Vec<DefinitionEdit> {
     let mut edits = Vec::new();
     for key in keys {
         let number = (number_at(&proposal.current, key, proposal.now_ms).unwrap_or(0) + amount) % MODULUS;
         edits.extend(match proposal.trial_end_ms() {
-            Some(end_ms) if key.kind == Kind::POLICY => {
+            Some(end_ms) if key.kind == DefinitionKind::POLICY => {
                 let text = policy_on_trial(number, &proposal.current, proposal.now_ms, end_ms);
                 Proposal { trial_ms: None, ..proposal.clone() }.edit(key, Some(text))
             }
             // A grant has no number, so its trial ends it or gives it.
-            Some(_) if key.kind == Kind::GRANT && proposal.current_text(key).is_some() => proposal.edit(key, None),
+            Some(_) if key.kind == DefinitionKind::GRANT && proposal.current_text(key).is_some() => {
+                proposal.edit(key, None)
+            }
             _ => proposal.edit(key, Some(text_of(key.kind, number))),
         });
     }
     edits
 }
 
-fn keys_in_force(definitions: &Definitions, kind: Kind) -> impl Iterator<Item = &Key> {
+fn keys_in_force(definitions: &Definitions, kind: DefinitionKind) -> impl Iterator<Item = &DefinitionId> {
     definitions.of_kind(kind).filter(|entry| entry.text_at(u64::MAX).is_some()).map(|entry| entry.key())
 }
 

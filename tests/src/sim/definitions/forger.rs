@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Content, Version};
+use overlay_wire::definition::{Content, DefinitionVersion};
 
 use super::cluster::{DefinitionCluster, FORGER, Snapshot};
 use super::texts::{MODULUS, text_of};
@@ -28,7 +28,7 @@ pub(crate) fn attack(cluster: &mut DefinitionCluster) -> Result<(), Box<Violatio
         let original = versions[below(&mut cluster.rng, versions.len())];
         let entry = match below(&mut cluster.rng, 6) {
             0 => forge(original),
-            1 => with_signature_of(original, Version { is_dismissed: true, ..original.version().clone() }),
+            1 => with_signature_of(original, DefinitionVersion { is_dismissed: true, ..original.version().clone() }),
             _ => Arc::clone(original),
         };
         planted.extend([entry]);
@@ -54,9 +54,9 @@ pub(crate) fn reinstall_forger(cluster: &mut DefinitionCluster) -> Result<(), Bo
 pub(super) fn forge(original: &DefinitionEntry) -> Arc<DefinitionEntry> {
     let version = original.version();
     let content = Content { text: Some(text_of(version.key.kind, MODULUS - 1)), trial: None };
-    with_signature_of(original, Version { rank: version.rank + RANK_LEAD, content, ..version.clone() })
+    with_signature_of(original, DefinitionVersion { rank: version.rank + RANK_LEAD, content, ..version.clone() })
 }
 
-fn with_signature_of(original: &DefinitionEntry, version: Version) -> Arc<DefinitionEntry> {
+fn with_signature_of(original: &DefinitionEntry, version: DefinitionVersion) -> Arc<DefinitionEntry> {
     Arc::new(DefinitionEntry::new(version, original.signature().copied()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_dataplane::FlowTuple;
 use overlay_routing::gossip::Gossip;
-use overlay_wire::definition::{Kind, VersionId};
+use overlay_wire::definition::{DefinitionKind, VersionId};
 use overlay_wire::packet::protocol;
 
 use super::texts::{MODULUS, denied_port, edge_address, key_of, network_pool, number_at};
@@ -17,14 +17,20 @@ use crate::sim::violation::Broken;
 pub(super) const OBSERVER: usize = AUTHORS;
 /// The time between two comparisons, in which the director has to follow the store.
 const INTERVAL: Duration = Duration::from_secs(1);
-const KINDS: [Kind; 5] = [Kind::POLICY, Kind::NETWORK, Kind::SERVICE, Kind::PUBLIC_ADDRESS, Kind::EGRESS];
+const KINDS: [DefinitionKind; 5] = [
+    DefinitionKind::POLICY,
+    DefinitionKind::NETWORK,
+    DefinitionKind::SERVICE,
+    DefinitionKind::PUBLIC_ADDRESS,
+    DefinitionKind::EGRESS,
+];
 
 /// The comparisons during one run of a director. The first allows it no delay.
 #[derive(Default)]
 pub(super) struct DirectorCheck {
     due: Duration,
     /// The state of each kind's definition at the last comparison.
-    previous: BTreeMap<Kind, Stored>,
+    previous: BTreeMap<DefinitionKind, Stored>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -61,23 +67,23 @@ impl DirectorCheck {
 }
 
 /// Reads a definition's number back from its effect.
-fn number_in_force(kind: Kind, gossip: &Gossip, machine: &Machine) -> Option<u8> {
+fn number_in_force(kind: DefinitionKind, gossip: &Gossip, machine: &Machine) -> Option<u8> {
     let name = key_of(kind).name;
     let mut numbers = 0..MODULUS;
 
     match kind {
-        Kind::POLICY => {
+        DefinitionKind::POLICY => {
             let src = cast::container(OBSERVER, 0);
             let dst = cast::container(OBSERVER, 1);
             let flow_to = |dst_port| FlowTuple { src, dst, protocol: protocol::TCP, src_port: 40_000, dst_port };
             numbers.find(|number| !machine.snapshot.tables.decide_again(&flow_to(denied_port(*number))).allows())
         }
-        Kind::NETWORK => {
+        DefinitionKind::NETWORK => {
             let networks = gossip.networks();
             let pool = &networks.definition(&name)?.options.pool;
             numbers.find(|number| *pool == [network_pool(*number)])
         }
-        Kind::SERVICE => {
+        DefinitionKind::SERVICE => {
             let service = machine.catalogue.services.get(name.as_str()).filter(|service| service.author.is_some())?;
             Some(service.definition.panic_threshold)
         }

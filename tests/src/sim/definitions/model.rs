@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, TrialVerdict, has_trial};
-use overlay_wire::definition::{Kind, VersionId};
+use overlay_wire::definition::{DefinitionKind, VersionId};
 
 use crate::sim::violation::Broken;
 
@@ -302,7 +302,7 @@ impl Model {
 
 /// Returns the active versions, including removals.
 pub(super) fn current_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
-    Kind::ALL.into_iter().flat_map(|kind| definitions.of_kind(kind))
+    DefinitionKind::ALL.into_iter().flat_map(|kind| definitions.of_kind(kind))
 }
 
 pub(super) fn all_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<DefinitionEntry>> {

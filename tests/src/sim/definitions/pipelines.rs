@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_definitions::trial::TrialVerdict;
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::checks::{wait_until_idle, wait_until_same, wait_until_trials_end};
 use super::cluster::{DefinitionCluster, MIN_HOSTS, STEP, Snapshot};
@@ -60,7 +60,7 @@ enum Stage {
 pub(crate) struct Pipelines {
     pub(crate) cluster: DefinitionCluster,
     /// The definitions that both pipelines change.
-    keys: Vec<Key>,
+    keys: Vec<DefinitionId>,
     stages: Vec<Stage>,
     /// The administrators whose daemon has restarted during their trial.
     restarted: BTreeSet<usize>,
@@ -71,8 +71,8 @@ pub(crate) struct Pipelines {
 impl Pipelines {
     pub(crate) fn start(nodes: usize, seed: u64) -> Result<Self, Box<Violation>> {
         let cluster = DefinitionCluster::start(nodes.max(MIN_HOSTS), seed)?;
-        let third = Kind::ALL[seed as usize % Kind::ALL.len()];
-        let keys: BTreeSet<Key> = [Kind::POLICY, Kind::DEVICE, third].map(key_of).into();
+        let third = DefinitionKind::ALL[seed as usize % DefinitionKind::ALL.len()];
+        let keys: BTreeSet<DefinitionId> = [DefinitionKind::POLICY, DefinitionKind::DEVICE, third].map(key_of).into();
 
         let stages = (0..ADMINISTRATORS).map(|_| Stage::Other).collect();
         Ok(Self {
@@ -123,7 +123,7 @@ impl Pipelines {
     }
 
     /// Compares one definition with the model, and returns the number of changes that have lost.
-    fn check(&self, definitions: &Definitions, key: &Key) -> Result<usize, Broken> {
+    fn check(&self, definitions: &Definitions, key: &DefinitionId) -> Result<usize, Broken> {
         let lasting = lasting_changes(&self.cluster.model, definitions, key);
         let is_replaced = |entry: &DefinitionEntry| lasting.iter().any(|later| later.replaces.contains(&entry.id()));
         if let Some(gone) = self.confirmed.iter().find(|tried| tried.key() == key && !is_replaced(tried)) {
@@ -260,7 +260,7 @@ impl Pipelines {
 }
 
 /// Returns the lasting changes of a key that were acknowledged, or that have come into force although their command broke off.
-fn lasting_changes<'a>(model: &'a Model, definitions: &Definitions, key: &Key) -> Vec<&'a Change> {
+fn lasting_changes<'a>(model: &'a Model, definitions: &Definitions, key: &DefinitionId) -> Vec<&'a Change> {
     let mut changes: Vec<&Change> = model.changes.values().filter(|change| change.entry.key() == key).collect();
     changes.retain(|change| {
         let counts = !change.confirmed_by.is_empty() || model.includes(definitions, &change.entry);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::gossip::Gossip;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::checks::{many_sites, measure_change, wait_until_idle};
 use super::forger::forge;
@@ -16,14 +16,14 @@ use crate::sim::violation::Violation;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn site() -> Key {
-    key_of(Kind::SITE)
+fn site() -> DefinitionId {
+    key_of(DefinitionKind::SITE)
 }
 
 /// Returns a cluster in which all hosts have one definition of each kind.
 fn cluster() -> DefinitionCluster {
     let mut cluster = DefinitionCluster::start(MIN_HOSTS, 1).unwrap();
-    run(&mut cluster, 0, Intent::Increase(Kind::ALL.map(key_of).to_vec(), 1));
+    run(&mut cluster, 0, Intent::Increase(DefinitionKind::ALL.map(key_of).to_vec(), 1));
     cluster
 }
 
@@ -162,7 +162,7 @@ fn sending_all_sites_again_breaks_s25() {
 
 #[test]
 fn director_with_an_older_definition_than_the_store_breaks_s26() {
-    for kind in [Kind::POLICY, Kind::NETWORK] {
+    for kind in [DefinitionKind::POLICY, DefinitionKind::NETWORK] {
         let mut cluster = cluster();
         isolate_second_author(&mut cluster);
         run(&mut cluster, 1, Intent::Increase(vec![key_of(kind)], 1));
@@ -218,7 +218,7 @@ fn hosts_that_go_by_their_wall_clocks_break_s27() {
 fn files_on_both_sides_of_a_partition_break_s28() {
     let mut cluster = cluster();
     require_one_prune(&mut cluster).unwrap();
-    run(&mut cluster, 0, Intent::Prune(key_of(Kind::SETTINGS)));
+    run(&mut cluster, 0, Intent::Prune(key_of(DefinitionKind::SETTINGS)));
 
     isolate_second_author(&mut cluster);
     cluster.world.plan(cluster.world.now() + 20 * SECOND, Fault::Heal);
@@ -246,7 +246,7 @@ fn lapsed_trial_that_outranks_a_removal_breaks_s32() {
 #[test]
 fn successful_confirmation_of_a_lapsed_trial_breaks_s33() {
     let mut pipelines = Pipelines::start(MIN_HOSTS, 1).unwrap();
-    let device = key_of(Kind::DEVICE);
+    let device = key_of(DefinitionKind::DEVICE);
     pipelines.cluster.submit(0, Intent::Try(vec![device.clone()], 1));
     pipelines.finish(&mut PipelineCounts::default()).unwrap();
 

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use overlay_director::StoredText;
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::policy::stored;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
-use overlay_wire::edge::{Egress, Exit, Public};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
+use overlay_wire::edge::{EgressDefinition, EgressSpec, PublicAddresses};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::membership::document::PreviousPolicy;
-use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyTrial};
-use overlay_wire::service::Definition;
+use overlay_wire::membership::{PolicyDocument, PolicyTrial, RevisionOrigin};
+use overlay_wire::service::ServiceDefinition;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 use serde_json::json;
@@ -21,49 +21,57 @@ use crate::sim::cast;
 /// Numbers wrap around here, so that they are valid as percentages and in addresses.
 pub(super) const MODULUS: u8 = 100;
 
-pub(crate) fn key_of(kind: Kind) -> Key {
+pub(crate) fn key_of(kind: DefinitionKind) -> DefinitionId {
     match kind {
-        Kind::POLICY => Key::new(kind, ""),
-        Kind::MESH => Key::new(kind, "mesh"),
-        Kind::GRANT => Key::new(kind, "192.168.7.0/24 to h2"),
-        Kind::SITE => Key::new(kind, "shop.test"),
-        Kind::DELEGATION => Key::new(kind, "*.apps.test"),
-        _ => Key::new(kind, "shop"),
+        DefinitionKind::POLICY => DefinitionId::new(kind, ""),
+        DefinitionKind::MESH => DefinitionId::new(kind, "mesh"),
+        DefinitionKind::GRANT => DefinitionId::new(kind, "192.168.7.0/24 to h2"),
+        DefinitionKind::SITE => DefinitionId::new(kind, "shop.test"),
+        DefinitionKind::DELEGATION => DefinitionId::new(kind, "*.apps.test"),
+        _ => DefinitionId::new(kind, "shop"),
     }
 }
 
 /// Returns the text that holds a number. A grant has no settings, so its text is always the same.
-pub(super) fn text_of(kind: Kind, number: u8) -> String {
+pub(super) fn text_of(kind: DefinitionKind, number: u8) -> String {
     let hosts = vec![cast::own_host(0).name];
     match kind {
-        Kind::POLICY => policy_text(number, None),
-        Kind::NETWORK => to_json(&NetworkOptions { pool: vec![network_pool(number)], ..NetworkOptions::default() }),
-        Kind::SERVICE => to_json(&Definition { panic_threshold: number, ..Definition::default() }),
-        Kind::PUBLIC_ADDRESS => {
-            to_json(&Public { addresses: vec![edge_address(kind, number)], hosts, ..Public::default() })
+        DefinitionKind::POLICY => policy_text(number, None),
+        DefinitionKind::NETWORK => {
+            to_json(&NetworkOptions { pool: vec![network_pool(number)], ..NetworkOptions::default() })
         }
-        Kind::EGRESS => to_json(&Egress {
-            labels: [("team".to_owned(), "shop".to_owned())].into(),
-            exit: Exit { addresses: vec![edge_address(kind, number)], gateways: hosts, ..Exit::default() },
+        DefinitionKind::SERVICE => {
+            to_json(&ServiceDefinition { panic_threshold: number, ..ServiceDefinition::default() })
+        }
+        DefinitionKind::PUBLIC_ADDRESS => to_json(&PublicAddresses {
+            addresses: vec![edge_address(kind, number)],
+            hosts,
+            ..PublicAddresses::default()
         }),
-        Kind::DEVICE => StoredText::to_text(&Device {
+        DefinitionKind::EGRESS => to_json(&EgressDefinition {
+            labels: [("team".to_owned(), "shop".to_owned())].into(),
+            exit: EgressSpec { addresses: vec![edge_address(kind, number)], gateways: hosts, ..EgressSpec::default() },
+        }),
+        DefinitionKind::DEVICE => StoredText::to_text(&DeviceSpec {
             host: HostId([1; 16]),
             public_key: [9; 32],
             addresses: vec![network_pool(number).host_address()],
             networks: ["shop".to_owned()].into(),
             expires_unix: None,
         }),
-        Kind::GRANT => "{}".to_owned(),
-        Kind::PROXY | Kind::DELEGATION => json!({ "hosts": [cast::own_host(number.into()).name] }).to_string(),
-        Kind::SITE => json!({ "hosts": "all", "to": format!("shop-{number}") }).to_string(),
-        Kind::SERVICE_RULES => json!({ "to": format!("shop-{number}") }).to_string(),
-        Kind::SETTINGS => json!({ "max_requests": 1 + number }).to_string(),
+        DefinitionKind::GRANT => "{}".to_owned(),
+        DefinitionKind::PROXY | DefinitionKind::DELEGATION => {
+            json!({ "hosts": [cast::own_host(number.into()).name] }).to_string()
+        }
+        DefinitionKind::SITE => json!({ "hosts": "all", "to": format!("shop-{number}") }).to_string(),
+        DefinitionKind::SERVICE_RULES => json!({ "to": format!("shop-{number}") }).to_string(),
+        DefinitionKind::SETTINGS => json!({ "max_requests": 1 + number }).to_string(),
         _ => json!({ "max_connections": 1000 + u16::from(number) }).to_string(),
     }
 }
 
 /// Returns the number in effect of a definition.
-pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Option<u8> {
+pub(super) fn number_at(definitions: &Definitions, key: &DefinitionId, now_ms: u64) -> Option<u8> {
     number_of(definitions.current(key)?, now_ms)
 }
 
@@ -71,7 +79,7 @@ pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Op
 pub(super) fn number_of(entry: &DefinitionEntry, now_ms: u64) -> Option<u8> {
     let key = entry.key();
     let text = entry.text_at(now_ms)?;
-    if key.kind != Kind::POLICY {
+    if key.kind != DefinitionKind::POLICY {
         return Some(number_that(|number| text_of(key.kind, number) == text));
     }
 
@@ -101,7 +109,7 @@ pub(super) fn network_pool(number: u8) -> Prefix {
     cast::subnet(number.into())
 }
 
-pub(super) fn edge_address(kind: Kind, number: u8) -> IpAddr {
+pub(super) fn edge_address(kind: DefinitionKind, number: u8) -> IpAddr {
     [198, 18, 200 + kind.0, 1 + number].into()
 }
 
@@ -114,7 +122,7 @@ fn policy_rules(number: u8) -> String {
 }
 
 fn policy_text(number: u8, trial: Option<PolicyTrial>) -> String {
-    let document = PolicyDocument { made: PolicyMade::Applied, rules: Some(policy_rules(number)), trial };
+    let document = PolicyDocument { made: RevisionOrigin::Applied, rules: Some(policy_rules(number)), trial };
     stored::content(&document.emit().expect("the rules are short")).text.expect("a document is not a removal")
 }
 

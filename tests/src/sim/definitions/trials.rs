@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 use super::checks::{reference, wait_until_idle, wait_until_same};
 use super::cluster::{DefinitionCluster, FORGER, STEP, Snapshot};
@@ -47,7 +47,7 @@ struct Watched {
 
 /// Tries a change of every kind, and checks that all hosts take all of it back on time.
 pub(crate) fn require_trial_ends(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
-    let keys = Kind::ALL.map(key_of);
+    let keys = DefinitionKind::ALL.map(key_of);
     let before = keys.each_ref().map(|key| number_at(reference(cluster), key, u64::MAX));
     let mut events = prepare(cluster)?;
 
@@ -106,12 +106,12 @@ fn prepare(cluster: &mut DefinitionCluster) -> Result<Vec<(Duration, usize, Even
 
 /// Has the first author begin the trial, and returns as soon as that host has it.
 fn begin(cluster: &mut DefinitionCluster) -> Result<Watched, Box<Violation>> {
-    cluster.submit(0, Intent::Try(Kind::ALL.map(key_of).to_vec(), 1));
+    cluster.submit(0, Intent::Try(DefinitionKind::ALL.map(key_of).to_vec(), 1));
 
     while cluster.find_busy().is_some() {
         cluster.run_for(STEP)?;
         let now_ms = cluster.world.unix_ms(0);
-        let policy = reference(cluster).current(&key_of(Kind::POLICY));
+        let policy = reference(cluster).current(&key_of(DefinitionKind::POLICY));
         if let Some(id) = policy.filter(|entry| !entry.has_lapsed(now_ms)).and_then(|entry| entry.trial_id()) {
             // The policy counts in whole seconds, so the stated end can lie later.
             let length = policy.and_then(|entry| entry.trial_end_ms(now_ms)).unwrap_or(id) - now_ms;

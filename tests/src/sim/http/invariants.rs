@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_director::sites::active_definitions;
-use overlay_wire::gossip::sites::{EntryKey, Subject};
+use overlay_wire::gossip::sites::{EntryKey, SitesEntryKind};
 
 use super::daemon::Daemon;
 use super::host::{HttpHost, admits};
@@ -68,9 +68,9 @@ impl Expected {
             self.check_definitions(host)?;
         }
 
-        let mut sites = self.backends(Subject::Site, hosts);
+        let mut sites = self.backends(SitesEntryKind::Site, hosts);
         sites.extend(owners.into_iter().map(|(name, service)| (name, instances(&service, hosts))));
-        let mesh = self.backends(Subject::Service, hosts);
+        let mesh = self.backends(SitesEntryKind::Service, hosts);
 
         for host in hosts {
             let HttpHost { site_proxy, mesh_proxy, .. } = host.http;
@@ -109,7 +109,7 @@ impl Expected {
         }
     }
 
-    fn backends(&self, wanted: Subject, hosts: &[Observed<'_>]) -> Backends {
+    fn backends(&self, wanted: SitesEntryKind, hosts: &[Observed<'_>]) -> Backends {
         let targets = self.targets.iter().filter(|((subject, _), _)| *subject == wanted);
         targets.map(|((_, name), service)| (name.clone(), instances(service, hosts))).collect()
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_director::edge_key;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Egress, Exit, Public};
-use overlay_wire::service::{Definition, Health, Registration};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, EgressDefinition, EgressSpec, PublicAddresses};
+use overlay_wire::service::{Health, Registration, ServiceDefinition};
 use overlay_wire::{Encapsulation, Prefix};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
@@ -144,7 +144,7 @@ pub(super) fn run_catalogue(request: &Request) -> Result<Outcome, Box<Violation>
         }
     }
     let saved = cluster.world.directors().map(|(_, config, _)| config.saved_definitions());
-    let copies: usize = saved.map(|definitions| definitions.of_kind(Kind::SERVICE).count()).sum();
+    let copies: usize = saved.map(|definitions| definitions.of_kind(DefinitionKind::SERVICE).count()).sum();
     let rows = vec![
         Row::limited("catalogues that lack an instance or a definition", wrong as f64, "", 0.0),
         Row::shown("copies of definitions", copies as f64, ""),
@@ -157,19 +157,19 @@ fn change_services(
     world: &mut World,
     host: usize,
     rng: &mut ChaCha8Rng,
-    newest: &mut BTreeMap<String, Option<Definition>>,
+    newest: &mut BTreeMap<String, Option<ServiceDefinition>>,
 ) -> Result<(), Box<Violation>> {
     // No two definitions have the same time.
     world.run_for(Duration::from_millis(100))?;
     let [served, defined] = [(); 2].map(|()| format!("service-{}", below(rng, SERVICES)));
     let address = cast::subnet(host).nth(4).expect("a /24 has this address");
     let registration = Registration { id: "i".to_owned(), ..Registration::new(&served, address, 8080) };
-    let definition = Definition { panic_threshold: below(rng, 100) as u8, ..Definition::default() };
+    let definition = ServiceDefinition { panic_threshold: below(rng, 100) as u8, ..ServiceDefinition::default() };
     let definition = (below(rng, 4) > 0).then_some(definition);
     newest.insert(defined.clone(), definition.clone());
     world.configure(host, |config| {
         config.instances.insert(registration.id.clone(), registration.instance(|_| Health::Passing));
-        config.define(Key::new(Kind::SERVICE, defined), definition.as_ref());
+        config.define(DefinitionId::new(DefinitionKind::SERVICE, defined), definition.as_ref());
     })
 }
 
@@ -209,12 +209,12 @@ fn change_edge(
     let (name, addresses) = (format!("edge-{number}"), vec![[198, 18, 200, 1 + number as u8].into()]);
     let hosts = (0..count.min(3)).map(|step| cast::own_host((first + step) % count).name).collect();
     let definition = if number < 3 {
-        EdgeDefinition::Egress(Egress {
+        EdgeDefinition::Egress(EgressDefinition {
             labels: team(number),
-            exit: Exit { addresses, gateways: hosts, ..Exit::default() },
+            exit: EgressSpec { addresses, gateways: hosts, ..EgressSpec::default() },
         })
     } else {
-        EdgeDefinition::Public(Public { addresses, hosts, ..Public::default() })
+        EdgeDefinition::Public(PublicAddresses { addresses, hosts, ..PublicAddresses::default() })
     };
     let key = edge_key(definition.purpose(), &name);
     let definition = (below(rng, 5) > 0).then_some(definition);

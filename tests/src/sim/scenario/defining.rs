@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use overlay_definitions::trial::TrialVerdict;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::Request;
 use crate::sim::cast::AUTHORS;
@@ -91,7 +91,7 @@ struct Scenario {
     /// The number of hosts that have joined.
     members: usize,
     /// The definition that most commands change, so that they conflict.
-    contested: Key,
+    contested: DefinitionId,
     /// An earlier copy of each host's disk.
     snapshots: Vec<Snapshot>,
 }
@@ -101,10 +101,10 @@ impl Scenario {
     fn start(nodes: usize, seed: u64) -> Result<Self, Box<Violation>> {
         let mut cluster = DefinitionCluster::start(nodes, seed)?;
         let snapshots = (0..nodes).map(|host| cluster.snapshot(host)).collect();
-        let contested = key_of(Kind::ALL[seed as usize % Kind::ALL.len()]);
+        let contested = key_of(DefinitionKind::ALL[seed as usize % DefinitionKind::ALL.len()]);
 
         let author = below(&mut cluster.rng, AUTHORS);
-        cluster.submit(author, Intent::Increase(Kind::ALL.map(key_of).to_vec(), 1));
+        cluster.submit(author, Intent::Increase(DefinitionKind::ALL.map(key_of).to_vec(), 1));
         require_all_count(&mut cluster, &contested)?;
         Ok(Self { cluster, members: nodes - 1, contested, snapshots })
     }
@@ -134,7 +134,7 @@ impl Scenario {
     }
 
     fn any_intent(&mut self) -> Intent {
-        let other = key_of(Kind::ALL[self.below(Kind::ALL.len())]);
+        let other = key_of(DefinitionKind::ALL[self.below(DefinitionKind::ALL.len())]);
         let mut keys = match self.below(4) {
             0 => vec![other],
             1 => vec![self.contested.clone(), other],

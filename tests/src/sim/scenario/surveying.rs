@@ -13,9 +13,9 @@ use overlay_control::api::{EntryPointKind, ExposureReport, PortProtocol, Publish
 use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::ServiceTable;
 use overlay_director::exposure::{self, ExposureContext, ExposureReports, HostExposure, KernelPorts, ReviewedChange};
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::device::Device;
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::device::DeviceSpec;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::packet::protocol::TCP;
 use serde_json::json;
 
@@ -133,14 +133,14 @@ fn define(cluster: &mut HttpCluster, size: Size) -> Result<(), Box<Violation>> {
 
     cluster.world.configure(0, |config| {
         for host in size.devices() {
-            let device = Device {
+            let device = DeviceSpec {
                 host: cast::identity(host).host_id(),
                 public_key: [100 + (host / 5) as u8; 32],
                 addresses: vec![cast::container(host, DEVICE)],
                 networks: BTreeSet::from_iter((host % 10 == 5).then(|| "default".to_owned())),
                 expires_unix: None,
             };
-            config.define(Key::new(Kind::DEVICE, format!("d{host}")), Some(&device));
+            config.define(DefinitionId::new(DefinitionKind::DEVICE, format!("d{host}")), Some(&device));
         }
     })?;
 
@@ -151,7 +151,7 @@ fn define(cluster: &mut HttpCluster, size: Size) -> Result<(), Box<Violation>> {
             1 => keys["sources"] = json!([format!("198.51.100.{}/32", at % 256)]),
             _ => {}
         }
-        definition(Subject::Site, &format!("site{at}.test"), &keys)
+        definition(SitesEntryKind::Site, &format!("site{at}.test"), &keys)
     };
     cluster.define(0, (0..size.hosts * SITES_PER_HOST).map(site).collect(), None)
 }

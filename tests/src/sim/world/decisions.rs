@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_director::ClockReading;
-use overlay_wire::neighbour::Frame;
+use overlay_wire::neighbour::NeighbourFrame;
 use overlay_wire::{Encapsulation, HostId};
 
 use super::{What, World};
@@ -105,7 +105,7 @@ impl World {
         logged.and(checked).and(coordinated).map_err(|broken| self.violation(broken))
     }
 
-    pub(super) fn deliver_frame(&mut self, to: usize, frame: &Frame) -> Result<(), Box<Violation>> {
+    pub(super) fn deliver_frame(&mut self, to: usize, frame: &NeighbourFrame) -> Result<(), Box<Violation>> {
         let clock = self.nodes[to].clock(self.base, self.now);
         let Node { machine: Some(machine), stalled_until: None, .. } = &mut self.nodes[to] else { return Ok(()) };
         machine.announcer.handle_frame(LAN, frame, clock);

@@ -8,7 +8,7 @@ use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::mesh::{HOSTS, call};
 use overlay_tests::refusal::Denial;
 use overlay_tests::sites::Backend;
-use overlay_wire::mesh::{PROXY_PORT, Side};
+use overlay_wire::mesh::{MeshSide, PROXY_PORT};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -110,8 +110,8 @@ fn compromised_proxy_acts_only_for_a_client_towards_what_that_has_called() -> Re
         for (from, to) in [
             (proxy, (ticket, numbers[&other.address]).into()),
             (proxy, (ticket, other.address.port()).into()),
-            (proxy, (Side::Client.ticket(ticket, 7), granted.port()).into()),
-            (proxy, (Side::Server.ticket(ticket, 7), other.address.port()).into()),
+            (proxy, (MeshSide::Client.ticket(ticket, 7), granted.port()).into()),
+            (proxy, (MeshSide::Server.ticket(ticket, 7), other.address.port()).into()),
             (&thief.view, granted),
             (&far_thief.view, granted),
             (mesh.lab.host("h1")?.view(), granted),

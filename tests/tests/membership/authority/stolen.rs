@@ -10,7 +10,7 @@ use overlay_tests::sites::metric;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::certificate::decode_certificate_body;
-use overlay_wire::membership::{AuthorityBody, Serial};
+use overlay_wire::membership::{AuthorityBody, SerialNumber};
 use std::time::SystemTime;
 
 use super::*;
@@ -225,7 +225,7 @@ fn recovery_undoes_a_node_label_and_brings_a_configured_member_back_on_request()
     let members = thief.gossip.members();
     let mut labelled = members[0].authority.certificate().unwrap().certificate.clone();
     labelled.labels.insert(NODE_LABEL.to_owned(), "planted".to_owned());
-    labelled.serial = Serial(labelled.serial.0 + 100);
+    labelled.serial = SerialNumber(labelled.serial.0 + 100);
     let labelled = stolen.certify(&cluster_id(&lab.status("h2").unwrap().host.cluster), labelled).unwrap();
     let is_labelled = || lab.certificate("h2").unwrap().to_string().contains("planted");
     let plant = || {

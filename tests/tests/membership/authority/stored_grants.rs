@@ -3,7 +3,7 @@
 use overlay_control::api::{
     BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionRequest, Request, Response,
 };
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::*;
 
@@ -21,8 +21,11 @@ fn wait_networks(lab: &Certified, networks: &[&str]) {
 
 /// Gives a grant on `h1`, as `apply` does.
 fn apply(lab: &Certified, name: &str, trial_ms: Option<u64>) -> ChangeReport {
-    let change =
-        DefinitionChange { key: Key::new(Kind::GRANT, name), base: BaseVersion::Any, text: Some("{}".to_owned()) };
+    let change = DefinitionChange {
+        key: DefinitionId::new(DefinitionKind::GRANT, name),
+        base: BaseVersion::Any,
+        text: Some("{}".to_owned()),
+    };
     let changes = ChangeSet { changes: vec![change], trial_ms, source: ChangeSource::File };
     let mut client = lab.lab.control("h1").unwrap();
     client.set_timeout(LIMIT).unwrap();

@@ -8,7 +8,9 @@ use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
-use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
+use overlay_wire::membership::{
+    CaId, Certificate, ClusterSettings, MemberLabels, MemberRights, SerialNumber, SignedCertificate,
+};
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
@@ -50,7 +52,7 @@ pub(super) fn first_issuer() -> Issuer {
 
 /// The content of a host's first certificate, which an issuer in another slot has signed.
 pub(super) fn terms(host: u8) -> Certificate {
-    let serial = Serial::new(128, host.into()).unwrap();
+    let serial = SerialNumber::new(128, host.into()).unwrap();
     Certificate {
         ca: CaId([0; 16]),
         identity: *identity(host).public().as_bytes(),
@@ -59,8 +61,8 @@ pub(super) fn terms(host: u8) -> Certificate {
         admitted: serial,
         grants: vec![Grant::explicit(subnet(host))],
         max_prefixes: 8,
-        labels: Labels::new(),
-        rights: if host == 1 { Rights::ISSUER | Rights::POLICY } else { Rights::NONE },
+        labels: MemberLabels::new(),
+        rights: if host == 1 { MemberRights::ISSUER | MemberRights::POLICY } else { MemberRights::NONE },
         not_before: NOW - 7200,
         not_after: NOW + DEFAULT_VALIDITY_SECS,
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use overlay_routing::membership::{ClusterState, Issuer, JoinContext, JoinDecision, Joiner, TokenRequest};
-use overlay_wire::membership::{Labels, Rights, SignedCertificate};
+use overlay_wire::membership::{MemberLabels, MemberRights, SignedCertificate};
 use stateright::{Model, Property};
 
 use super::hosts::{NOW, address, authority, certify, first_issuer, identity, terms};
@@ -64,8 +64,8 @@ impl Race {
         let request = TokenRequest {
             uses: 1,
             ttl_secs: 3600,
-            labels: Labels::new(),
-            rights: Rights::NONE,
+            labels: MemberLabels::new(),
+            rights: MemberRights::NONE,
             name: None,
             subnets: Vec::new(),
             allow: Vec::new(),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::gossip::{Gossip, MemberIntroduction};
-use overlay_wire::definition::{Content, Key, Kind};
-use overlay_wire::gossip::sites::Trial;
+use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
+use overlay_wire::gossip::sites::EntryTrial;
 use stateright::{Model, Property};
 
 use super::hosts::{NOW, address, cluster, joined, saved, start, subnet};
@@ -53,8 +53,8 @@ struct Cluster {
     view: View,
 }
 
-fn key() -> Key {
-    Key::new(Kind::SERVICE, "shop")
+fn key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SERVICE, "shop")
 }
 
 impl Cluster {
@@ -64,7 +64,7 @@ impl Cluster {
         let mut cluster = Self { hosts, began: now, now, view: View::default() };
         (0..3).for_each(|host| cluster.set_clock(host));
 
-        let trial = Trial { until_ms: cluster.wall_ms(0) + TRIAL.as_millis() as u64, before: None };
+        let trial = EntryTrial { until_ms: cluster.wall_ms(0) + TRIAL.as_millis() as u64, before: None };
         let edit = DefinitionEdit::Write {
             key: key(),
             base: None,

@@ -14,7 +14,7 @@ use overlay_dataplane::{
 };
 use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_routing::fib::Fib;
-use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{HostId, Mtu, PeerIndex, Prefix, checksum};
@@ -181,7 +181,7 @@ impl HostResolver for Labelled {
 /// One container of each host is known.
 fn identities() -> AddressLabels {
     let host = |address: [u8; 4], role: &str| {
-        let labels = Labels::from([("role".to_owned(), role.to_owned())]);
+        let labels = LabelSet::from([("role".to_owned(), role.to_owned())]);
         Arc::new(HostLabels { addresses: vec![(IpAddr::from(address), Arc::new(labels))] })
     };
     let hosts = [

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile, SecretSources};
 use overlay_routes::printable::steers_terminal;
-use overlay_wire::definition::Version;
+use overlay_wire::definition::DefinitionVersion;
 
 /// A cluster file. Its mistakes have lines that exist, and its valid definitions survive an export.
 pub fn cluster_file(bytes: &[u8]) {
@@ -34,7 +34,7 @@ pub fn cluster_file(bytes: &[u8]) {
 
 /// A signed version. Whatever decodes is within the limits, and encodes to the same bytes.
 pub fn version(bytes: &[u8]) {
-    if let Ok((version, signature)) = Version::decode(bytes) {
+    if let Ok((version, signature)) = DefinitionVersion::decode(bytes) {
         assert!(version.is_well_formed());
         assert_eq!(version.encode(signature.as_ref()), bytes);
     }

@@ -2,11 +2,11 @@
 
 use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::endpoint_names;
-use overlay_wire::gossip::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent};
-use overlay_wire::gossip::identities::{Identities, place};
+use overlay_wire::gossip::envelope::{Envelope, IntroduceAckContent, IntroduceContent, SealedContent};
+use overlay_wire::gossip::identities::{LabelsByAddress, place};
 use overlay_wire::gossip::pods::{decode_workload, encode_workload};
 use overlay_wire::gossip::reach::ReachBody;
-use overlay_wire::gossip::{HostBody, IdentitiesBody, Message, NamesBody, NetworksBody, Record, RoutesBody};
+use overlay_wire::gossip::{GossipMessage, HostBody, IdentitiesBody, NamesBody, NetworksBody, Record, RoutesBody};
 use overlay_wire::relay::{RelayHeader, hello, parse_hello};
 
 /// The clear envelope, and the contents sealed in it.
@@ -27,7 +27,7 @@ pub fn envelope(bytes: &[u8]) {
     if let Ok(host) = parse_hello(bytes) {
         assert_eq!(hello(host), bytes);
     }
-    if let Ok(content) = Content::decode(bytes) {
+    if let Ok(content) = SealedContent::decode(bytes) {
         assert_eq!(content.encode(), bytes);
     }
     if let Ok(content) = IntroduceContent::decode(bytes) {
@@ -40,7 +40,7 @@ pub fn envelope(bytes: &[u8]) {
 
 /// Messages.
 pub fn message(bytes: &[u8]) {
-    if let Ok(message) = Message::decode(bytes) {
+    if let Ok(message) = GossipMessage::decode(bytes) {
         let mut again = Vec::new();
         message.encode(&mut again);
         assert_eq!(again, bytes);
@@ -64,11 +64,11 @@ pub fn record(bytes: &[u8]) {
     }
     if let Ok(body) = IdentitiesBody::decode(bytes) {
         assert_eq!(body.encode().as_deref(), Ok(bytes));
-        let all: Identities = body.iter().map(|(address, labels)| (address, labels.clone())).collect();
+        let all: LabelsByAddress = body.iter().map(|(address, labels)| (address, labels.clone())).collect();
         // What fitted one record stays in it, and alone it needs no more.
         let again = place(vec![body.clone()], &all);
         assert_eq!((again.pieces, again.left_out), (vec![body], 0));
-        let overlay_wire::gossip::chunks::Placed { pieces, left_out } = place(Vec::new(), &all);
+        let overlay_wire::gossip::chunks::ChunkPlacement { pieces, left_out } = place(Vec::new(), &all);
         assert!(left_out == 0 && pieces.len() <= 2 && pieces.iter().all(|piece| piece.encode().is_ok()));
     }
     if let Ok(occupant) = decode_workload(bytes) {

@@ -12,8 +12,8 @@ use overlay_routing::membership::{
 use overlay_wire::gossip::envelope::MAX_SENT_BYTES;
 use overlay_wire::membership::certificate::{certificate_body, decode_certificate_body};
 use overlay_wire::membership::{
-    AuthorityBody, ClusterSettings, IssuerBody, JoinAnswer, JoinContent, Labels, PolicyDocument, PolicyShard,
-    PolicyStatus, Rights, SignedCertificate,
+    AuthorityBody, ClusterSettings, IssuerBody, JoinAnswer, JoinContent, MemberLabels, MemberRights, PolicyDocument,
+    PolicyShard, PolicyStatus, SignedCertificate,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
@@ -82,7 +82,7 @@ pub fn issuer(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let identity = IdentityKey::from_bytes(&[200; 32]);
     let mut issuer = Issuer::found(CaKey::from_bytes(&[0xca; 32]), config()).expect("the fixed settings are valid");
-    let as_issuer = TokenRequest { rights: Rights::ISSUER, ..request(1) };
+    let as_issuer = TokenRequest { rights: MemberRights::ISSUER, ..request(1) };
     let first = issuer.admit(&identity.public(), "first", &as_issuer, START).expect("the pool is free");
     let certificate = issuer.commit(first).expect("nothing came between");
     let endpoints = [SocketAddr::from(([192, 0, 2, 1], 51821))];
@@ -228,8 +228,8 @@ fn request(uses: u32) -> TokenRequest {
     TokenRequest {
         uses,
         ttl_secs: 3600,
-        labels: Labels::new(),
-        rights: Rights::NONE,
+        labels: MemberLabels::new(),
+        rights: MemberRights::NONE,
         name: None,
         subnets: Vec::new(),
         allow: Vec::new(),

@@ -1,8 +1,8 @@
 //! Bodies over what arrives from the underlay: GRE, IP in IP, and the shared UDP port.
 
-use overlay_wire::envelope::Datagram;
+use overlay_wire::envelope::DatagramKind;
 use overlay_wire::gre::GreHeader;
-use overlay_wire::ipip::{self, Outer};
+use overlay_wire::ipip::{self, OuterHeader};
 
 use super::Input;
 
@@ -34,7 +34,7 @@ pub fn gre(bytes: &[u8]) {
 
 /// IP in IP: a parsed outer header emits and parses back with the same payload.
 pub fn ipip(bytes: &[u8]) {
-    for (outer, payload) in [Outer::parse_ipv4(bytes), Outer::parse_ipv6(bytes)].into_iter().flatten() {
+    for (outer, payload) in [OuterHeader::parse_ipv4(bytes), OuterHeader::parse_ipv6(bytes)].into_iter().flatten() {
         assert_eq!(usize::from(outer.payload_len), payload.len());
         if ipip::check_inner(outer.protocol, payload).is_ok() {
             assert_eq!(ipip::protocol_for(payload), Some(outer.protocol));
@@ -42,15 +42,16 @@ pub fn ipip(bytes: &[u8]) {
         let mut packet = vec![0; outer.buffer_len()];
         packet.extend(payload);
         assert_eq!(outer.emit(&mut packet), Some(outer.buffer_len()));
-        let again = if outer.dst.is_ipv4() { Outer::parse_ipv4(&packet) } else { Outer::parse_ipv6(&packet) };
+        let again =
+            if outer.dst.is_ipv4() { OuterHeader::parse_ipv4(&packet) } else { OuterHeader::parse_ipv6(&packet) };
         assert_eq!(again, Ok((outer, payload)));
     }
 }
 
 /// The shared UDP port: the first byte alone decides between WireGuard and the envelope.
 pub fn envelope(bytes: &[u8]) {
-    match Datagram::classify(bytes) {
-        Ok(Datagram::Envelope) => assert!(!(1..=4).contains(&bytes[0])),
+    match DatagramKind::classify(bytes) {
+        Ok(DatagramKind::Envelope) => assert!(!(1..=4).contains(&bytes[0])),
         Ok(_) => assert!((1..=4).contains(&bytes[0]) && bytes.len() >= 32),
         Err(_) => assert!(bytes.first().is_none_or(|first| (1..=4).contains(first))),
     }

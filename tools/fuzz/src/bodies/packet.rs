@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::icmp::{self, IcmpError, Quote};
-use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
+use overlay_wire::icmp::{self, IcmpError, QuotedPacket};
+use overlay_wire::offload::coalesce::{ChecksumTrust, CoalesceMode, Coalescer};
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader, complete_checksum};
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Mtu, checksum as sums, ecn as congestion, fragment as fragments, mss as segment_size, ttl};
@@ -130,7 +130,7 @@ pub fn icmp(bytes: &[u8]) {
             let answer = valid(&out[..len]);
             assert_eq!((answer.src, answer.dst), (source, headers.src));
             assert_eq!(icmp::build_error(&out[..len], &answer, source, error, &mut [0; 1500]), 0);
-            if let Some(quote) = Quote::parse(&out[..len], &answer) {
+            if let Some(quote) = QuotedPacket::parse(&out[..len], &answer) {
                 assert_eq!((quote.src, quote.dst, quote.protocol), (headers.src, headers.dst, headers.protocol));
                 if quote.ports().is_some() {
                     assert_eq!(quote.ports(), headers.ports());
@@ -148,7 +148,7 @@ pub fn icmp(bytes: &[u8]) {
         let answer = valid(&out[..len]);
         assert_eq!(icmp::build_echo_reply(&out[..len], &answer, &mut [0; 1500]), 0);
     }
-    if let Some(quote) = Quote::parse(&packet, &headers) {
+    if let Some(quote) = QuotedPacket::parse(&packet, &headers) {
         assert!(quote.offset < headers.total_len && quote.l4_offset <= headers.total_len);
     }
     let _ = icmp::reported_mtu(&packet, &headers);
@@ -244,7 +244,7 @@ pub fn offload(bytes: &[u8]) {
         payload_len += segment.payload_len();
         let start = arena.len();
         arena.extend(&out[..len]);
-        coalescer.push(&arena, start, &segment, 0, Joining::TcpAndUdp, Trust::Unverified);
+        coalescer.push(&arena, start, &segment, 0, CoalesceMode::TcpAndUdp, ChecksumTrust::Unverified);
     }
     let joined: usize = coalescer
         .entries()

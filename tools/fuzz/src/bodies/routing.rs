@@ -18,7 +18,7 @@ use overlay_wire::gossip::body::{
 use overlay_wire::gossip::{Grant, RouteAnnouncement, envelope};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::kubernetes::policy::{Pod, Workload};
-use overlay_wire::membership::{AuthorityBody, Certificate, Labels, Rights, Serial};
+use overlay_wire::membership::{AuthorityBody, Certificate, MemberLabels, MemberRights, SerialNumber};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use super::Input;
@@ -216,12 +216,12 @@ fn certified_node(index: usize, now: Instant, epoch: u64) -> Gossip {
             ca: ca.id(),
             identity: *identity.as_bytes(),
             name: format!("h{}", index + 1),
-            serial: Serial(index as u64 + 1),
-            admitted: Serial(index as u64 + 1),
+            serial: SerialNumber(index as u64 + 1),
+            admitted: SerialNumber(index as u64 + 1),
             grants: vec![Grant::explicit(format!("10.42.{}.0/24", index + 1).parse().expect("a fixed prefix parses"))],
             max_prefixes: 64,
-            labels: Labels::from([(NODE_LABEL.to_owned(), "n".to_owned())]),
-            rights: Rights::POLICY,
+            labels: MemberLabels::from([(NODE_LABEL.to_owned(), "n".to_owned())]),
+            rights: MemberRights::POLICY,
             not_before: START - 300,
             not_after: START + 24 * 3600,
         };

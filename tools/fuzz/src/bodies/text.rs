@@ -2,13 +2,13 @@
 
 use overlay_config::{CliLayer, Config};
 use overlay_wire::Prefix;
-use overlay_wire::policy::{PolicyFile, PolicySet, Rule, published_text};
+use overlay_wire::policy::{FilterRule, PolicyFile, PolicySet, published_text};
 
 /// The packet-filter language: whatever parses prints to text that parses to the same value, and a file means the
 /// same once it is published.
 pub fn policy(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Ok(rule) = text.parse::<Rule>() {
+    if let Ok(rule) = text.parse::<FilterRule>() {
         assert_eq!(rule.to_string().parse(), Ok(rule));
     }
     if let Ok(set) = text.parse::<PolicySet>() {

@@ -1,9 +1,14 @@
 //! Seeds about the cluster's definitions: files, versions, and the messages that replicate them.
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply, Request, Response, Subtree};
-use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Signature, Trial, Version, VersionId};
-use overlay_wire::gossip::Message;
+use overlay_wire::definition::message::{
+    DefinitionMessage, IdSubtree, OfferAck, OfferReply, SyncRequest, SyncResponse,
+};
+use overlay_wire::definition::{
+    Content, DefinitionId, DefinitionKind, DefinitionVersion, EntryTrial, VersionAuthor, VersionBranch, VersionId,
+    VersionSignature,
+};
+use overlay_wire::gossip::GossipMessage;
 
 const SECRETS: &str = r#"format = 1
 [site.a]
@@ -23,40 +28,41 @@ pub(super) fn files() -> Vec<(&'static str, Vec<u8>)> {
 
 pub(super) fn versions() -> Vec<(&'static str, Vec<u8>)> {
     let host = HostId([3; 16]);
-    let signature = Signature { signer: host, at_ms: 7, bytes: [[9; 32]; 2] };
-    let on_trial = Version {
-        key: Key::new(Kind::NETWORK, "front"),
+    let signature = VersionSignature { signer: host, at_ms: 7, bytes: [[9; 32]; 2] };
+    let on_trial = DefinitionVersion {
+        key: DefinitionId::new(DefinitionKind::NETWORK, "front"),
         rank: 7,
-        content: Content { text: Some("{}".to_owned()), trial: Some(Trial { until_ms: 9, before: None }) },
-        history: vec![Branch { id: 1, length: 2 }],
+        content: Content { text: Some("{}".to_owned()), trial: Some(EntryTrial { until_ms: 9, before: None }) },
+        history: vec![VersionBranch { id: 1, length: 2 }],
         imported_rank: 5,
         is_dismissed: false,
         at_ms: 7,
-        author: Author { host, name: "h1".to_owned() },
+        author: VersionAuthor { host, name: "h1".to_owned() },
     };
-    let removal = Version { content: Content { text: None, trial: None }, history: Vec::new(), ..on_trial.clone() };
+    let removal =
+        DefinitionVersion { content: Content { text: None, trial: None }, history: Vec::new(), ..on_trial.clone() };
 
     vec![("signed", on_trial.encode(Some(&signature))), ("imported-removal", removal.encode(None))]
 }
 
 pub(super) fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let id = VersionId([7; 16]);
-    let list = Request::List(Subtree::ROOT);
-    let fetch = Request::Fetch(id, 1);
+    let list = SyncRequest::List(IdSubtree::ROOT);
+    let fetch = SyncRequest::Fetch(id, 1);
     let responses = vec![
-        (list, Response::Digests(Box::new([[1; 16]; 16]))),
-        (list, Response::Ids(vec![id])),
-        (fetch, Response::Chunk { count: 2, bytes: vec![7; 40] }),
-        (fetch, Response::Gone),
+        (list, SyncResponse::Digests(Box::new([[1; 16]; 16]))),
+        (list, SyncResponse::Ids(vec![id])),
+        (fetch, SyncResponse::Chunk { count: 2, bytes: vec![7; 40] }),
+        (fetch, SyncResponse::Gone),
     ];
 
     let encode = |message| {
         let mut bytes = Vec::new();
-        Message::Definitions(message).encode(&mut bytes);
+        GossipMessage::Definitions(message).encode(&mut bytes);
         bytes
     };
     vec![
-        ("definitions-offer", encode(DefinitionMessage::Offer([1; 16], Reply::Receipt(2)))),
+        ("definitions-offer", encode(DefinitionMessage::Offer([1; 16], OfferReply::Receipt(2)))),
         ("definitions-receipt", encode(DefinitionMessage::Receipt(2, OfferAck::Saved))),
         ("definitions-requests", encode(DefinitionMessage::Requests(1, vec![list, fetch]))),
         ("definitions-responses", encode(DefinitionMessage::Responses(1, responses))),

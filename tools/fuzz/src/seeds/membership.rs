@@ -5,9 +5,9 @@ use overlay_routing::membership::{CaKey, Issuer, IssuerConfig, KdfCost, Token, T
 use overlay_wire::gossip::codec::put_socket_addr;
 use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{
-    Admission, AuthorityBody, CaId, Certificate, ClusterSettings, JoinAnswer, JoinContent, JoinRefusal, Labels,
-    PolicyDocument, PolicyMade, PolicyOutcome, PolicyShard, PolicyStatus, PolicyTrial, PreviousPolicy, Rights, Serial,
-    SignedCertificate, TokenId,
+    AuthorityBody, CaId, Certificate, ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal,
+    MemberLabels, MemberRights, PolicyDocument, PolicyOutcome, PolicyShard, PolicyStatus, PolicyTrial, PreviousPolicy,
+    RevisionOrigin, SerialNumber, SignedCertificate, TokenId,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId};
@@ -19,15 +19,15 @@ pub(super) fn certificate() -> SignedCertificate {
         ca: CaId([1; 16]),
         identity: *IdentityKey::from_bytes(&[2; 32]).public().as_bytes(),
         name: "h1".to_owned(),
-        serial: Serial(3),
-        admitted: Serial(2),
+        serial: SerialNumber(3),
+        admitted: SerialNumber(2),
         grants: vec![
             "10.42.1.0/24".parse().expect("a fixed grant parses"),
             "fd42::/48 max 64".parse().expect("a fixed grant parses"),
         ],
         max_prefixes: 64,
-        labels: Labels::from([("role".to_owned(), "web".to_owned())]),
-        rights: Rights::POLICY,
+        labels: MemberLabels::from([("role".to_owned(), "web".to_owned())]),
+        rights: MemberRights::POLICY,
         not_before: 1_800_000_000,
         not_after: 1_802_592_000,
     };
@@ -53,12 +53,12 @@ pub(super) fn formats() -> Vec<(&'static str, Vec<u8>)> {
         PolicyStatus { revision: 4, hash: [5; 32], outcome: PolicyOutcome::Refused, reason: "line 3".to_owned() };
     let previous = Some(PreviousPolicy { revision: 3, rules: "default open\n".to_owned() });
     let document = PolicyDocument {
-        made: PolicyMade::RolledBack(2),
+        made: RevisionOrigin::RolledBack(2),
         rules: Some("default deny\n".to_owned()),
         trial: Some(PolicyTrial { seconds: 60, written: 1_800_000_000, previous }),
     };
     let join = JoinContent { identity: [1; 32], name: "h1".to_owned(), secret: [2; 16], signature: [3; 64] };
-    let admitted = JoinAnswer::Admitted(Box::new(Admission {
+    let admitted = JoinAnswer::Admitted(Box::new(JoinAdmission {
         ca: [1; 32],
         other_ca: Some([2; 32]),
         certificate: certificate(),
@@ -104,8 +104,8 @@ pub(super) fn stored() -> Vec<(&'static str, Vec<u8>)> {
     let request = TokenRequest {
         uses: 2,
         ttl_secs: 60,
-        labels: Labels::new(),
-        rights: Rights::NONE,
+        labels: MemberLabels::new(),
+        rights: MemberRights::NONE,
         name: None,
         subnets: Vec::new(),
         allow: Vec::new(),

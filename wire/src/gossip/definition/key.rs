@@ -4,13 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::sites::Subject;
+use crate::gossip::sites::SitesEntryKind;
 
 /// The kind of a definition. Hosts keep and pass on kinds that they do not know.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Kind(pub u8);
+pub struct DefinitionKind(pub u8);
 
-impl Kind {
+impl DefinitionKind {
     /// The time before which signatures no longer count, so that old removals can be forgotten.
     pub const HORIZON: Self = Self(0);
     /// The cluster's policy. Its name is empty.
@@ -109,53 +109,53 @@ impl Kind {
 
     /// Returns the subject under which the SITES document and the requests about sites know this kind.
     #[must_use]
-    pub fn subject(self) -> Option<Subject> {
+    pub fn subject(self) -> Option<SitesEntryKind> {
         match self {
-            Self::PROXY => Some(Subject::Proxy),
-            Self::SITE => Some(Subject::Site),
-            Self::DELEGATION => Some(Subject::Delegation),
-            Self::SERVICE_RULES => Some(Subject::Service),
-            Self::MESH => Some(Subject::Mesh),
-            Self::SETTINGS => Some(Subject::Settings),
+            Self::PROXY => Some(SitesEntryKind::Proxy),
+            Self::SITE => Some(SitesEntryKind::Site),
+            Self::DELEGATION => Some(SitesEntryKind::Delegation),
+            Self::SERVICE_RULES => Some(SitesEntryKind::Service),
+            Self::MESH => Some(SitesEntryKind::Mesh),
+            Self::SETTINGS => Some(SitesEntryKind::Settings),
             _ => None,
         }
     }
 
     /// Returns the kind of a subject. A proxy's state has none, because it is not a definition.
     #[must_use]
-    pub fn of_subject(subject: Subject) -> Option<Self> {
+    pub fn of_subject(subject: SitesEntryKind) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.subject() == Some(subject))
     }
 }
 
 /// A definition's kind and name. It is displayed as a noun phrase, such as `the site shop.example.com`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Key {
+pub struct DefinitionId {
     /// The kind.
-    pub kind: Kind,
+    pub kind: DefinitionKind,
     /// The name.
     pub name: String,
 }
 
-impl Key {
+impl DefinitionId {
     /// Creates a key.
-    pub fn new(kind: Kind, name: impl Into<String>) -> Self {
+    pub fn new(kind: DefinitionKind, name: impl Into<String>) -> Self {
         Self { kind, name: name.into() }
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for DefinitionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match self.kind {
-            Kind::POLICY => write!(f, "the policy"),
-            Kind::SHADOW_POLICY => write!(f, "the shadow policy"),
-            Kind::MESH => write!(f, "the mesh's configuration"),
-            Kind::PUBLIC_ADDRESS => write!(f, "the public address of {name}"),
-            Kind::EGRESS => write!(f, "the egress rule {name}"),
-            Kind::GRANT => write!(f, "the route grant {name}"),
-            Kind::SERVICE_RULES => write!(f, "the rule set of {name}"),
-            Kind::SETTINGS => write!(f, "the set of settings {name}"),
+            DefinitionKind::POLICY => write!(f, "the policy"),
+            DefinitionKind::SHADOW_POLICY => write!(f, "the shadow policy"),
+            DefinitionKind::MESH => write!(f, "the mesh's configuration"),
+            DefinitionKind::PUBLIC_ADDRESS => write!(f, "the public address of {name}"),
+            DefinitionKind::EGRESS => write!(f, "the egress rule {name}"),
+            DefinitionKind::GRANT => write!(f, "the route grant {name}"),
+            DefinitionKind::SERVICE_RULES => write!(f, "the rule set of {name}"),
+            DefinitionKind::SETTINGS => write!(f, "the set of settings {name}"),
             kind => write!(f, "the {} {name}", kind.name()),
         }
     }

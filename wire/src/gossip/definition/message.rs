@@ -24,16 +24,16 @@ const RESPONSE_BYTES: usize = 1100;
 const MAX_DEPTH: u8 = 8;
 
 /// The XOR of a set of version ids.
-pub type Digest = [u8; 16];
+pub type VersionDigest = [u8; 16];
 
 /// The version ids that begin with the same hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Subtree {
+pub struct IdSubtree {
     depth: u8,
     prefix: u32,
 }
 
-impl Subtree {
+impl IdSubtree {
     /// All ids.
     pub const ROOT: Self = Self { depth: 0, prefix: 0 };
 
@@ -61,20 +61,20 @@ impl Subtree {
 
 /// A request for a part of a member's definitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum SyncRequest {
     /// The ids in a subtree.
-    List(Subtree),
+    List(IdSubtree),
     /// One chunk of an encoded version, by its number.
     Fetch(VersionId, u16),
     /// The time that a trial has left. The trial is named by the end that its versions state.
     Trial(u64),
 }
 
-/// The response to a [`Request`].
+/// The response to a [`SyncRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Response {
+pub enum SyncResponse {
     /// The digests of a large subtree's children.
-    Digests(Box<[Digest; 16]>),
+    Digests(Box<[VersionDigest; 16]>),
     /// The ids in a small subtree.
     Ids(Vec<VersionId>),
     /// A chunk of a version.
@@ -92,7 +92,7 @@ pub enum Response {
 
 /// The reply that an offer asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Reply {
+pub enum OfferReply {
     /// No reply.
     None,
     /// The receiver's own offer, if its digest differs.
@@ -116,13 +116,13 @@ pub enum OfferAck {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DefinitionMessage {
     /// Gives the digest of all the sender's signed versions. A receiver with another digest fetches what it lacks.
-    Offer(Digest, Reply),
+    Offer(VersionDigest, OfferReply),
     /// Confirms the offer with this number.
     Receipt(u64, OfferAck),
     /// Carries a nonce and at most [`MAX_REQUESTS`] requests.
-    Requests(u32, Vec<Request>),
+    Requests(u32, Vec<SyncRequest>),
     /// Carries that nonce, and some of the requests with their responses.
-    Responses(u32, Vec<(Request, Response)>),
+    Responses(u32, Vec<(SyncRequest, SyncResponse)>),
     /// Asks for the write lock under a nonce. It is repeated for as long as the sender waits for the lock or holds it.
     Lock(u64),
     /// Says that another member holds the lock.
@@ -136,7 +136,7 @@ pub enum DefinitionMessage {
 impl DefinitionMessage {
     /// Packs responses into messages that each fit a datagram.
     #[must_use]
-    pub fn pack(nonce: u32, responses: Vec<(Request, Response)>) -> Vec<Self> {
+    pub fn pack(nonce: u32, responses: Vec<(SyncRequest, SyncResponse)>) -> Vec<Self> {
         let mut messages = Vec::new();
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -178,31 +178,31 @@ impl DefinitionMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::Message;
+    use crate::gossip::GossipMessage;
     use crate::gossip::envelope::MAX_MESSAGE_BYTES;
 
     #[test]
     fn largest_messages_fit_a_datagram_and_parse_back() {
         let id = VersionId([0xff; 16]);
-        let request = Request::Fetch(id, u16::MAX);
-        let chunk = Response::Chunk { count: u16::MAX, bytes: vec![0xff; CHUNK_BYTES] };
-        let responses = [chunk, Response::Ids(vec![id; MAX_LISTED]), Response::Gone];
+        let request = SyncRequest::Fetch(id, u16::MAX);
+        let chunk = SyncResponse::Chunk { count: u16::MAX, bytes: vec![0xff; CHUNK_BYTES] };
+        let responses = [chunk, SyncResponse::Ids(vec![id; MAX_LISTED]), SyncResponse::Gone];
 
         let mut messages = DefinitionMessage::pack(u32::MAX, responses.map(|response| (request, response)).to_vec());
         assert_eq!(messages.len(), 2);
         messages.push(DefinitionMessage::Requests(u32::MAX, vec![request; MAX_REQUESTS]));
 
-        for message in messages.into_iter().map(Message::Definitions) {
+        for message in messages.into_iter().map(GossipMessage::Definitions) {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
-            assert_eq!(Message::decode(&bytes), Ok(message));
+            assert_eq!(GossipMessage::decode(&bytes), Ok(message));
         }
     }
 
     #[test]
     fn children_divide_their_parent_without_gaps() {
-        let mut parent = Subtree::ROOT;
+        let mut parent = IdSubtree::ROOT;
         for _ in 0..MAX_DEPTH {
             let mut next = u128::from_be_bytes(parent.ids().start().0);
             for child in parent.children() {

@@ -10,7 +10,7 @@ use overlay_control::api::{ApiError, DryRunRequest};
 use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_formats::objects::{NodeObject, PolicyObject};
-use overlay_wire::kubernetes::policy::{LabelSelector, Party};
+use overlay_wire::kubernetes::policy::{LabelSelector, PolicyPeer};
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -70,7 +70,7 @@ impl PolicyFileChange {
         let rules = policies.flat_map(|policy| policy.egress.iter().chain(&policy.ingress).flatten());
         let selectors: Vec<&LabelSelector> = rules
             .flat_map(|rule| &rule.parties)
-            .filter_map(|party| if let Party::Nodes(selector) = party { Some(selector) } else { None })
+            .filter_map(|party| if let PolicyPeer::Nodes(selector) = party { Some(selector) } else { None })
             .collect();
         for object in items(nodes).iter().filter_map(|node| NodeObject::deserialize(node).ok()) {
             let (name, mut node) = object.reduce();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 use overlay_routes::site::KeyTable;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::MAX_HOSTS;
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ pub(crate) struct SitesSurvey {
     pub(super) host: Option<String>,
     /// The ids of the other members, by name.
     pub(super) members: BTreeMap<String, String>,
-    pub(super) definitions: BTreeMap<Key, KeyTable>,
+    pub(super) definitions: BTreeMap<DefinitionId, KeyTable>,
     pub(super) record: SetupRecord,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct SiteChanges {
 
 #[derive(Debug)]
 pub(crate) struct PlannedEdit {
-    pub(super) key: Key,
+    pub(super) key: DefinitionId,
     pub(super) table: KeyTable,
     summary: String,
 }
@@ -69,7 +69,7 @@ impl SitesSurvey {
     /// Returns the changes that serve a domain.
     pub(crate) fn serve(&self, domain: &DelegatedDomain) -> Result<SiteChanges, ApiError> {
         let mut changes = SiteChanges::default();
-        match self.proxy_of(self.own_name()).or_else(|| self.all(Kind::PROXY).next()) {
+        match self.proxy_of(self.own_name()).or_else(|| self.all(DefinitionKind::PROXY).next()) {
             Some((key, table)) => self.use_proxy(key, table, &domain.acme, &mut changes)?,
             None => self.add_proxy(&domain.acme, &mut changes),
         }
@@ -102,7 +102,7 @@ impl SitesSurvey {
         let needs_proxy = role == SiteRole::Proxy && self.proxy_of(host).is_none();
 
         for (key, table) in &self.definitions {
-            let is_proxy = key.kind == Kind::PROXY;
+            let is_proxy = key.kind == DefinitionKind::PROXY;
             if includes(table, host) || is_proxy && !needs_proxy {
                 continue;
             }
@@ -122,9 +122,11 @@ impl SitesSurvey {
     /// Returns the record for the cluster: the written definitions that are still active, and the roles with this host's own.
     pub(super) fn shared_record(&self) -> SharedRecord {
         let written = self.definitions.iter().filter(|(key, table)| self.record.has_written(key, table));
-        let written: Vec<(Key, KeyTable)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();
+        let written: Vec<(DefinitionId, KeyTable)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();
 
-        let role_in = |key: &Key| if key.kind == Kind::PROXY { SiteRole::Proxy } else { SiteRole::InstancesOnly };
+        let role_in = |key: &DefinitionId| {
+            if key.kind == DefinitionKind::PROXY { SiteRole::Proxy } else { SiteRole::InstancesOnly }
+        };
         let own_roles =
             written.iter().filter(|(_, table)| includes(table, self.own_name())).map(|(key, _)| role_in(key));
         let mut added = self.record.added.clone();
@@ -150,7 +152,7 @@ impl SitesSurvey {
         }
 
         let table = KeyTable::from_iter([("acme".to_owned(), acme.clone().into())]);
-        let mut edit = with_hosts(Key::new(Kind::PROXY, PROXY_NAME), table, &hosts);
+        let mut edit = with_hosts(DefinitionId::new(DefinitionKind::PROXY, PROXY_NAME), table, &hosts);
         edit.summary += &format!(" at ports 80 and 443, and {}", ordering(acme));
         changes.edits.push(edit);
         changes.adds_proxy = true;
@@ -158,7 +160,7 @@ impl SitesSurvey {
 
     fn use_proxy(
         &self,
-        key: &Key,
+        key: &DefinitionId,
         table: &KeyTable,
         desired: &KeyTable,
         changes: &mut SiteChanges,
@@ -197,13 +199,17 @@ impl SitesSurvey {
 
     fn delegate(&self, name: &str, changes: &mut SiteChanges) {
         // A narrower delegation would take the names out of a wider one, and so away from its guards.
-        let covering = self.all(Kind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
+        let covering = self.all(DefinitionKind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
         match covering.max_by_key(|(key, _)| (key.name == name, key.name.len())) {
             Some((_, table)) if includes(table, self.own_name()) => {}
             Some((key, table)) => changes.notes.push(advice_to_add(key, table, self.own_name())),
             None => {
                 let hosts = self.hosts_with(&[SiteRole::Proxy, SiteRole::InstancesOnly]);
-                changes.edits.push(with_hosts(Key::new(Kind::DELEGATION, name), KeyTable::new(), &hosts));
+                changes.edits.push(with_hosts(
+                    DefinitionId::new(DefinitionKind::DELEGATION, name),
+                    KeyTable::new(),
+                    &hosts,
+                ));
             }
         }
         changes.notes.dedup();
@@ -220,11 +226,11 @@ impl SitesSurvey {
         self.host.as_deref().unwrap_or("this host")
     }
 
-    pub(super) fn proxy_of(&self, host: &str) -> Option<(&Key, &KeyTable)> {
-        self.all(Kind::PROXY).find(|(_, table)| includes(table, host))
+    pub(super) fn proxy_of(&self, host: &str) -> Option<(&DefinitionId, &KeyTable)> {
+        self.all(DefinitionKind::PROXY).find(|(_, table)| includes(table, host))
     }
 
-    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &KeyTable)> {
+    fn all(&self, kind: DefinitionKind) -> impl Iterator<Item = (&DefinitionId, &KeyTable)> {
         self.definitions.iter().filter(move |(key, _)| key.kind == kind)
     }
 }
@@ -244,12 +250,12 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
 }
 
-fn with_hosts(key: Key, mut table: KeyTable, hosts: &[&str]) -> PlannedEdit {
+fn with_hosts(key: DefinitionId, mut table: KeyTable, hosts: &[&str]) -> PlannedEdit {
     table.insert("hosts".to_owned(), hosts.into());
 
     let hosts = hosts.join(", ");
     let summary = match key.kind {
-        Kind::PROXY => format!("{key} runs on {hosts}"),
+        DefinitionKind::PROXY => format!("{key} runs on {hosts}"),
         _ => format!("containers on {hosts} may claim {}", key.name),
     };
     PlannedEdit { key, table, summary }
@@ -262,8 +268,8 @@ fn ordering(acme: &KeyTable) -> String {
     format!("orders certificates{method} from {authority}, whose terms you accept")
 }
 
-fn advice_to_add(key: &Key, table: &KeyTable, host: &str) -> String {
-    let verb = if key.kind == Kind::PROXY { "proxy set" } else { "site allow" };
+fn advice_to_add(key: &DefinitionId, table: &KeyTable, host: &str) -> String {
+    let verb = if key.kind == DefinitionKind::PROXY { "proxy set" } else { "site allow" };
     let command = format!("overlayctl {verb} '{}' --hosts {},{host}", key.name, hosts_of(table).join(","));
     format!("{key} is not on record as the work of `setup`, so it is left alone; `{command}` adds {host}")
 }

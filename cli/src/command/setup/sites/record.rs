@@ -14,7 +14,7 @@ use overlay_config::durable;
 use overlay_control::api::{ApiError, SETUP_RECORD};
 use overlay_control::codes::Code;
 use overlay_routes::site::KeyTable;
-use overlay_wire::definition::Key;
+use overlay_wire::definition::DefinitionId;
 use serde::{Deserialize, Serialize};
 
 use crate::command::definition;
@@ -42,19 +42,19 @@ pub(super) struct SetupRecord {
     owner: String,
     /// The hosts that `node add` has added, by id, because another machine may take a name.
     pub(super) added: BTreeMap<String, SiteRole>,
-    pub(super) written: Vec<(Key, KeyTable)>,
+    pub(super) written: Vec<(DefinitionId, KeyTable)>,
 }
 
 /// The part of the record that all hosts have.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct SharedRecord {
     pub(super) added: BTreeMap<String, SiteRole>,
-    pub(super) written: Vec<(Key, KeyTable)>,
+    pub(super) written: Vec<(DefinitionId, KeyTable)>,
 }
 
 impl SharedRecord {
-    pub(super) fn key() -> Key {
-        Key::new(SETUP_RECORD, "setup")
+    pub(super) fn key() -> DefinitionId {
+        DefinitionId::new(SETUP_RECORD, "setup")
     }
 }
 
@@ -98,7 +98,7 @@ impl SetupRecord {
         }
     }
 
-    pub(super) fn has_written(&self, key: &Key, table: &KeyTable) -> bool {
+    pub(super) fn has_written(&self, key: &DefinitionId, table: &KeyTable) -> bool {
         self.written.iter().any(|(known_key, known_table)| known_key == key && known_table == table)
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use overlay_wire::definition::Kind;
+use overlay_wire::definition::DefinitionKind;
 
 use super::*;
 
@@ -49,14 +49,18 @@ fn own_definitions_follow_added_hosts_once() {
     assert_eq!(apply(&mut sites, example), "");
 
     let expected = json!({ "hosts": ["h1", "h2"], "acme": { "email": "me@a.test" } });
-    assert_eq!(sites.definitions[&Key::new(Kind::PROXY, "edge")], table(expected));
+    assert_eq!(sites.definitions[&DefinitionId::new(DefinitionKind::PROXY, "edge")], table(expected));
 }
 
 #[test]
 fn edited_or_foreign_definition_gets_advice_instead() {
     let mut sites = serving();
-    sites.definitions.insert(Key::new(Kind::DELEGATION, "*.a.test"), table(json!({ "hosts": "h7" })));
-    sites.definitions.insert(Key::new(Kind::DELEGATION, "b.test"), table(json!({ "hosts": ["h1"] })));
+    sites
+        .definitions
+        .insert(DefinitionId::new(DefinitionKind::DELEGATION, "*.a.test"), table(json!({ "hosts": "h7" })));
+    sites
+        .definitions
+        .insert(DefinitionId::new(DefinitionKind::DELEGATION, "b.test"), table(json!({ "hosts": ["h1"] })));
 
     let notes = sites.extend("h2", SiteRole::Proxy).notes;
     assert!(notes[0].contains("`overlayctl site allow '*.a.test' --hosts h7,h2`") && notes.len() == 2, "{notes:?}");
@@ -76,7 +80,7 @@ fn full_proxy_takes_no_more_hosts() {
 fn names_under_a_wider_delegation_keep_its_guards() {
     let mut sites = founder();
     let guarded = table(json!({ "hosts": ["h2"], "sources": ["10.0.0.0/8"] }));
-    sites.definitions.insert(Key::new(Kind::DELEGATION, "*.test"), guarded);
+    sites.definitions.insert(DefinitionId::new(DefinitionKind::DELEGATION, "*.test"), guarded);
 
     assert_eq!(example(&sites).notes.len(), 1);
     assert_eq!(apply(&mut sites, example), "edge");
@@ -142,7 +146,9 @@ fn promoted_host_extends_what_the_first_wrote_and_the_first_carries_on() {
 #[test]
 fn promoted_host_respects_edits_and_earlier_roles() {
     let mut first = serving();
-    first.definitions.insert(Key::new(Kind::DELEGATION, "*.a.test"), table(json!({ "hosts": ["h7"] })));
+    first
+        .definitions
+        .insert(DefinitionId::new(DefinitionKind::DELEGATION, "*.a.test"), table(json!({ "hosts": ["h7"] })));
     first.record.added.insert("id-h3".to_owned(), SiteRole::Excluded);
 
     let mut second = promoted(&first);

@@ -141,7 +141,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use overlay_wire::service::{CheckSpec, Health, MAX_CHECKS, Probe, Span};
+    use overlay_wire::service::{CheckProbe, CheckSpec, Health, MAX_CHECKS, TimeSpan};
 
     use super::*;
     use crate::discovery::services::UnnamedChecks;
@@ -155,7 +155,7 @@ mod tests {
 
     fn instance(id: &str) -> Registration {
         let address = "10.42.1.4".parse().unwrap();
-        let check = CheckSpec::new(Probe::Tcp("10.42.1.4:80".parse().unwrap()));
+        let check = CheckSpec::new(CheckProbe::Tcp("10.42.1.4:80".parse().unwrap()));
         Registration { id: id.into(), checks: vec![check], ..Registration::new("web", address, 80) }
     }
 
@@ -311,7 +311,7 @@ mod tests {
         let health = || registry.instances()["own"].health;
         registry.register(instance("own"), RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
         pass(&registry, &["own"]);
-        let memory = CheckSpec { id: "memory".into(), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) };
+        let memory = CheckSpec { id: "memory".into(), ..CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(60))) };
         registry.set_check(RegistryActor::Host, "own", memory).unwrap();
         registry.report_check(RegistryActor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
         registry.register(instance("own"), RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
@@ -325,7 +325,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
         let start = |number: usize, name: String| {
-            let check = CheckSpec::new(Probe::Ttl(Span::from_secs(60)));
+            let check = CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(60)));
             let checks = vec![CheckSpec { id: format!("check-{number}"), name, ..check }];
             let own = Registration { checks, ..instance("own") };
             registry.register(own, RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
@@ -344,7 +344,7 @@ mod tests {
         let registry = registry(directory.path());
         let attachment = OwningEndpoint { endpoint: "a".into(), lease: 1 };
         registry.attach(&attachment, vec![instance("one"), instance("other")], RegistrationSource::Docker).unwrap();
-        let more = CheckSpec { id: "more".into(), ..CheckSpec::new(Probe::Tcp("10.42.1.4:81".parse().unwrap())) };
+        let more = CheckSpec { id: "more".into(), ..CheckSpec::new(CheckProbe::Tcp("10.42.1.4:81".parse().unwrap())) };
         registry.set_check(RegistryActor::Host, "one", more).unwrap();
         registry.remove_check(RegistryActor::Host, "service:other").unwrap();
         assert!(registry.keep_attached(&BTreeMap::new()));

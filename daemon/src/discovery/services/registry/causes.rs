@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::service::claim::SITE_META;
-use overlay_wire::service::{HOSTS_META, Health, Probe};
+use overlay_wire::service::{CheckProbe, HOSTS_META, Health};
 
 use super::super::entry::RunningCheck;
 use super::super::probe;
@@ -61,7 +61,7 @@ fn cause_of(entry: &mut RegistryEntry, now: Instant) -> Option<String> {
 fn describe(check: &RunningCheck) -> Option<String> {
     let state = &check.state;
     match check.spec.probe {
-        Probe::Ttl(_) => Some("its TTL check is not reported as passing".to_owned()),
+        CheckProbe::Ttl(_) => Some("its TTL check is not reported as passing".to_owned()),
         _ if state.has_failed() => Some(format!("its check says \"{}\"", probe::summary(state.output()))),
         _ => state.is_flapping().then(|| "its check is flapping".to_owned()),
     }
@@ -89,7 +89,7 @@ mod tests {
         let state = Arc::new(StateDir::open(directory.path()).unwrap());
         let registry = ServiceRegistry::open(&state, EventLog::default(), Instant::now()).unwrap();
         let url = "http://10.42.1.4/?key=secret";
-        let checks = vec![CheckSpec::new(Probe::Http(url.to_owned()))];
+        let checks = vec![CheckSpec::new(CheckProbe::Http(url.to_owned()))];
         let web = Registration { id: "web".into(), checks, ..Registration::new("web", [10, 42, 1, 4].into(), 80) };
         let before = Instant::now();
         registry

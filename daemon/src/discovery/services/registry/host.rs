@@ -13,7 +13,7 @@ use overlay_services::registrant::{split_url, url_host};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::service::{
-    CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Probe, Registration, Span, SpecError,
+    CheckProbe, CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Registration, SpecError, TimeSpan,
 };
 
 use super::super::listener::{ListenScope, of_family};
@@ -148,7 +148,7 @@ impl ServiceRegistry {
             change_checks(state, |checks| {
                 checks.retain(|known| known.id != check.id);
                 // It removes no instance, however long it fails.
-                checks.push(CheckSpec { deregister_after: Span::ZERO, ..check });
+                checks.push(CheckSpec { deregister_after: TimeSpan::ZERO, ..check });
             })
         })
     }
@@ -205,13 +205,13 @@ fn move_entry(entry: &mut RegistryEntry, old: IpAddr, new: IpAddr) {
     let running = entry.checks.values_mut().map(|check| &mut check.spec);
     for spec in entry.registration.checks.iter_mut().chain(running) {
         match &mut spec.probe {
-            Probe::Tcp(target) if target.ip() == old => target.set_ip(new),
-            Probe::Http(url) => {
+            CheckProbe::Tcp(target) if target.ip() == old => target.set_ip(new),
+            CheckProbe::Http(url) => {
                 if let Some((scheme, _, rest)) = split_url(url).filter(|(_, host, _)| *host == url_host(old)) {
                     *url = format!("{scheme}{}{rest}", url_host(new));
                 }
             }
-            Probe::Tcp(_) | Probe::Ttl(_) => {}
+            CheckProbe::Tcp(_) | CheckProbe::Ttl(_) => {}
         }
     }
 }

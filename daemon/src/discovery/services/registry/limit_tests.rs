@@ -1,6 +1,6 @@
 //! The registry at the limits that the manual states, and one past them.
 
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 use super::*;
 
@@ -42,7 +42,8 @@ fn instance_after_the_4096th_is_refused() {
 #[test]
 fn ninth_check_of_the_host_is_refused() {
     let (registry, _place) = empty();
-    let check = |number: u8| CheckSpec { id: format!("c{number}"), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) };
+    let check =
+        |number: u8| CheckSpec { id: format!("c{number}"), ..CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(60))) };
     (1..=8).for_each(|number| registry.set_host_check(check(number)).unwrap());
     assert!(registry.set_host_check(check(9)).is_err());
     assert_eq!(registry.host_checks().len(), 8);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_services::eureka;
 use overlay_services::health::HealthChange;
-use overlay_wire::service::{Health, Probe};
+use overlay_wire::service::{CheckProbe, Health};
 use tokio::sync::watch;
 
 use super::{RegistrationSource, ServiceRegistry};
@@ -25,7 +25,7 @@ pub(crate) struct DueCheck {
     /// Closed once the check is replaced or removed.
     pub(crate) cancellation: watch::Receiver<()>,
     pub(crate) service: String,
-    pub(crate) probe: Probe,
+    pub(crate) probe: CheckProbe,
     pub(crate) timeout: Duration,
 }
 
@@ -78,7 +78,7 @@ impl ServiceRegistry {
                 {
                     ended.push(instance.clone());
                 }
-                if !matches!(check.spec.probe, Probe::Ttl(_)) {
+                if !matches!(check.spec.probe, CheckProbe::Ttl(_)) {
                     if check.due <= now {
                         // Jitter spreads the checks out. Runs of one check never overlap.
                         let interval = check.spec.interval.duration();

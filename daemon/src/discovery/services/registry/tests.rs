@@ -4,7 +4,7 @@ use std::future::{pending, ready};
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures_util::FutureExt as _;
-use overlay_wire::service::{Definition, Span};
+use overlay_wire::service::{ServiceDefinition, TimeSpan};
 
 use super::*;
 use crate::discovery::services::check_queue::CheckQueue;
@@ -24,7 +24,7 @@ fn guest() -> OwningEndpoint {
 }
 
 fn ttl(id: &str) -> CheckSpec {
-    CheckSpec { id: id.into(), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) }
+    CheckSpec { id: id.into(), ..CheckSpec::new(CheckProbe::Ttl(TimeSpan::from_secs(60))) }
 }
 
 fn instance(id: &str, address: IpAddr, checks: &[CheckSpec]) -> Registration {
@@ -53,7 +53,7 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     let directory = tempfile::tempdir().unwrap();
     let directory = Arc::new(StateDir::open(directory.path()).unwrap());
     let registry = ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap();
-    let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
+    let definitions = BTreeMap::from([("web".to_owned(), ServiceDefinition::default())]);
     let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     let said_at = || registry.definitions().0["web"].at_ms;
     let heard = Catalogue { removed: BTreeMap::from([("web".into(), 1500)]), ..Catalogue::default() };
@@ -76,7 +76,7 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     // A directory in the way makes the write fail, even for root.
     let obstacle = place.path().join("services.a.new");
     std::fs::create_dir(&obstacle).unwrap();
-    let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
+    let definitions = BTreeMap::from([("web".to_owned(), ServiceDefinition::default())]);
     let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap_err();
     assert_eq!(registry.definitions().0["web"].at_ms, 1000);
@@ -89,10 +89,12 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
 #[test]
 fn host_that_leaves_keeps_only_the_services_of_its_configuration() {
     let (registry, _place) = empty();
-    let version = TimedDefinition { at_ms: 5, definition: Some(Definition::default()) };
+    let version = TimedDefinition { at_ms: 5, definition: Some(ServiceDefinition::default()) };
     registry.set_definitions([("shop".to_owned(), version)].into(), ["shop".to_owned()].into());
-    let file =
-        ServicesConfig { definitions: [("web".to_owned(), Definition::default())].into(), ..ServicesConfig::default() };
+    let file = ServicesConfig {
+        definitions: [("web".to_owned(), ServiceDefinition::default())].into(),
+        ..ServicesConfig::default()
+    };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap();
 
     registry.erase_definitions();
@@ -156,8 +158,8 @@ fn every_change_by_a_container_asks_whose_instance_it_is() {
 
 /// A check that waits a day for its answer.
 fn slow_check(address: IpAddr) -> CheckSpec {
-    let day = Span::from_secs(86_400);
-    CheckSpec { interval: day, timeout: day, ..CheckSpec::new(Probe::Tcp((address, 80).into())) }
+    let day = TimeSpan::from_secs(86_400);
+    CheckSpec { interval: day, timeout: day, ..CheckSpec::new(CheckProbe::Tcp((address, 80).into())) }
 }
 
 fn due(registry: &ServiceRegistry) -> Vec<DueCheck> {

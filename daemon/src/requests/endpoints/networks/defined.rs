@@ -13,7 +13,7 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_routing::networks::NetworkClaim;
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::NetworkOptions;
 use tokio::sync::Mutex;
 
@@ -156,8 +156,8 @@ impl DefinedNetworks {
 }
 
 impl DefinitionArea for DefinedNetworks {
-    fn kinds(&self) -> &'static [Kind] {
-        &[Kind::NETWORK]
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        &[DefinitionKind::NETWORK]
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
@@ -171,7 +171,7 @@ impl DefinitionArea for DefinedNetworks {
         })
     }
 
-    fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async { Ok(self.follow_store().await) })
     }
 
@@ -191,7 +191,7 @@ impl DefinitionArea for DefinedNetworks {
             notes.push(format!("these networks are left out, because {why}: {undefined}; {next}"));
         }
 
-        let stored = current.of_kind(Kind::NETWORK).map(|entry| &entry.key().name);
+        let stored = current.of_kind(DefinitionKind::NETWORK).map(|entry| &entry.key().name);
         let unreadable =
             first_names(stored.filter(|name| StoredNetwork::read(current, name, now_ms) == StoredNetwork::Unreadable));
         if !unreadable.is_empty() {

@@ -8,7 +8,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::membership::{GrantDifference, GrantName, GrantObstacle, GrantTable};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::membership::GrantAction;
 
 use super::{no_authority, refused};
@@ -27,15 +27,15 @@ pub(crate) struct GrantArea {
 }
 
 impl DefinitionArea for GrantArea {
-    fn kinds(&self) -> &'static [Kind] {
-        &[Kind::GRANT]
+    fn kinds(&self) -> &'static [DefinitionKind] {
+        &[DefinitionKind::GRANT]
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async { Ok(self.check(proposal)) })
     }
 
-    fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
+    fn settle<'a>(&'a self, changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async {
             let reissuing = async {
                 for GrantDifference { request, .. } in self.differences(changed) {
@@ -73,7 +73,7 @@ impl DefinitionArea for GrantArea {
         table.keys().any(|key| key == *entry.key()).then(|| PLAIN_TEXT.to_owned())
     }
 
-    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         self.member_requests.grant_table(current, now_ms).keys().map(|key| (key, PLAIN_TEXT.to_owned())).collect()
     }
 
@@ -88,7 +88,7 @@ impl GrantArea {
         let requests = &self.member_requests;
         let mut review = ProposalReview::default();
         let mut changes = BTreeMap::new();
-        for (key, text) in proposal.of_kind(Kind::GRANT) {
+        for (key, text) in proposal.of_kind(DefinitionKind::GRANT) {
             let action = if text.is_some() { GrantAction::Give } else { GrantAction::End };
             match self.parse(key, text) {
                 Ok(name) => _ = changes.insert(name, action),
@@ -116,7 +116,7 @@ impl GrantArea {
         review
     }
 
-    fn parse(&self, key: &Key, text: Option<&str>) -> Result<GrantName, ApiError> {
+    fn parse(&self, key: &DefinitionId, text: Option<&str>) -> Result<GrantName, ApiError> {
         if self.member_requests.member_state.certificate().is_none() {
             return Err(no_authority());
         }
@@ -133,8 +133,8 @@ impl GrantArea {
     }
 
     /// Returns the changed grants that their certificates do not follow yet.
-    fn differences(&self, changed: &[Key]) -> Vec<GrantDifference> {
-        let changed: BTreeSet<&Key> = changed.iter().collect();
+    fn differences(&self, changed: &[DefinitionId]) -> Vec<GrantDifference> {
+        let changed: BTreeSet<&DefinitionId> = changed.iter().collect();
         let current = self.member_requests.writer.current();
         let mut differences = self.member_requests.grant_table(&current, unix_ms()).differences();
         differences.retain(|difference| changed.contains(difference.version.key()));

@@ -7,7 +7,7 @@ use overlay_routes::kubernetes::fields::{parse, parse_list, parse_optional};
 use overlay_routes::rewrite::{HeaderChanges, Redirect, UrlRewrite};
 use overlay_routes::values::{Field, FieldValue};
 use overlay_routes::{Rule, ValidationError};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 use crate::gateway::resources::route::{
     CorsFilter, FilterType, HeaderFilter, HttpHeader, MirrorFilter, RedirectFilter, RewriteFilter, RouteFilter,
@@ -94,6 +94,6 @@ fn cors(filter: &CorsFilter) -> Result<CorsPolicy, ValidationError> {
         methods: parse_list("cors.methods", &filter.allow_methods)?,
         origins: parse_list("cors.origins", &filter.allow_origins)?,
         credentials: filter.allow_credentials,
-        max_age: Some(Span::from_secs(filter.max_age.unwrap_or(CORS_MAX_AGE_SECONDS))),
+        max_age: Some(TimeSpan::from_secs(filter.max_age.unwrap_or(CORS_MAX_AGE_SECONDS))),
     })
 }

@@ -3,12 +3,12 @@
 use overlay_routes::kubernetes::fields::parse_optional;
 use overlay_routes::rule::{RetryPolicy, RuleLimits};
 use overlay_routes::{Rule, ValidationError};
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 
 use crate::gateway::resources::route::RuleSpec;
 
 /// The longest timeout that a rule can have. It stands for `0s`, by which a route asks for none.
-const NEVER: Span = Span::from_millis(u32::MAX);
+const NEVER: TimeSpan = TimeSpan::from_millis(u32::MAX);
 const DEFAULT_RETRIES: u8 = 2;
 
 pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), ValidationError> {
@@ -25,7 +25,7 @@ pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), ValidationEr
         _ => DEFAULT_RETRIES,
     };
     let attempts = u32::from(retries) + 1;
-    let all_attempts = each_attempt.map(|timeout| Span::from_millis(timeout.as_millis().saturating_mul(attempts)));
+    let all_attempts = each_attempt.map(|timeout| TimeSpan::from_millis(timeout.as_millis().saturating_mul(attempts)));
 
     rule.timeout = whole_request.or(all_attempts);
     rule.retry = Some(Box::new(RetryPolicy {
@@ -38,7 +38,7 @@ pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), ValidationEr
     Ok(())
 }
 
-fn timeout(text: Option<&str>) -> Result<Option<Span>, ValidationError> {
-    let timeout: Option<Span> = parse_optional("", text)?;
+fn timeout(text: Option<&str>) -> Result<Option<TimeSpan>, ValidationError> {
+    let timeout: Option<TimeSpan> = parse_optional("", text)?;
     Ok(timeout.map(|timeout| if timeout.is_zero() { NEVER } else { timeout }))
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_wire::packet::Tcp;
+use overlay_wire::packet::TcpHeader;
 
 use super::{FlowDirection, LATE_ACK_WINDOW, RequestProgress, TcpSide, TcpState, TcpTrack, after, segment_end};
 use crate::slots::{FlowSlot, SlotSide};
@@ -21,7 +21,7 @@ impl TcpTrack {
     }
 
     /// Whether a segment holds only recently acknowledged data.
-    pub(crate) fn is_acknowledged(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
+    pub(crate) fn is_acknowledged(&self, tcp: &TcpHeader, payload_len: u32, direction: FlowDirection) -> bool {
         let acknowledged = self.sides[direction.opposite() as usize].max_ack;
         acknowledged.wrapping_sub(segment_end(tcp, payload_len)) <= LATE_ACK_WINDOW
     }

@@ -1,7 +1,7 @@
 //! The tracker against a second one written from the rules in absolute numbers, and against honest endpoints behind a
 //! bad network.
 
-use overlay_wire::packet::{Tcp, TcpFlags};
+use overlay_wire::packet::{TcpFlags, TcpHeader};
 use proptest::prelude::*;
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore, SeedableRng};
@@ -30,8 +30,8 @@ impl Absolute {
         self.seq + self.len + i64::from(self.flags & SYN != 0) + i64::from(self.flags & FIN != 0)
     }
 
-    fn on_the_wire(&self, bases: [u32; 2]) -> Tcp {
-        Tcp {
+    fn on_the_wire(&self, bases: [u32; 2]) -> TcpHeader {
+        TcpHeader {
             src_port: 1,
             dst_port: 2,
             seq: bases[self.dir].wrapping_add(self.seq as u32),

@@ -1,14 +1,14 @@
 //! What a recording keeps of real flows, and what it does when it is full.
 
 use super::*;
-use overlay_wire::policy::recorded::Role;
+use overlay_wire::policy::recorded::RecordedEndKind;
 
 use crate::history::{HostRecording, replay_all};
 use crate::policy::FLOW_EVENT_DELAY;
 use crate::testing::{SYN, World, ip, segment};
 
 fn describe(tuple: &FlowTuple) -> DescribeOutcome {
-    let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(Role::Machine, address));
+    let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(RecordedEndKind::Machine, address));
     DescribeOutcome::Known(Box::new(FlowDescription {
         ends,
         defaults: [true, true, false],
@@ -79,7 +79,10 @@ fn kind_keeps_its_first_addresses_and_covers_the_rest() {
             src_port: 0,
             dst_port: 80,
         };
-        let ends = [RecordedEnd::at(Role::Anyone, tuple.src), RecordedEnd::at(Role::Container, tuple.dst)];
+        let ends = [
+            RecordedEnd::at(RecordedEndKind::Anyone, tuple.src),
+            RecordedEnd::at(RecordedEndKind::Container, tuple.dst),
+        ];
         recording.record(
             &FlowDescription { ends, defaults: [true; 3], is_counted: true, refused_by: None },
             &tuple,

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Protocol, Rule, RuleOptions, Selector, project};
+use overlay_wire::policy::{
+    DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, RuleProtocol, Selector, project,
+};
 
 use super::SuggestionScope;
 
@@ -28,7 +30,7 @@ pub(super) enum LineAuthor {
 #[derive(Clone, Debug)]
 pub(super) struct PolicyLine {
     text: String,
-    rule: Option<Rule>,
+    rule: Option<FilterRule>,
     /// The project whose suggested part it is in.
     project: Option<String>,
     pub(super) author: LineAuthor,
@@ -37,11 +39,11 @@ pub(super) struct PolicyLine {
 impl PolicyLine {
     /// Whether it is a rule that refuses connections or requests.
     pub(super) fn restricts(&self) -> bool {
-        self.rule.as_ref().is_some_and(|rule| rule.action != Action::Allow || rule.options.http.is_some())
+        self.rule.as_ref().is_some_and(|rule| rule.action != FilterAction::Allow || rule.options.http.is_some())
     }
 
     pub(super) fn closes_published(&self) -> bool {
-        self.rule.as_ref().is_some_and(Rule::closes_published)
+        self.rule.as_ref().is_some_and(FilterRule::closes_published)
     }
 
     /// Leaves a plain `allow` for TCP or UDP only the ports that were used. The rest of its text stays.
@@ -94,9 +96,9 @@ impl PresentFile {
             project.take_if(|_| line.starts_with(END));
         }
 
-        let is_catch_all = |rule: &Rule| {
-            rule.action != Action::Allow
-                && (rule.protocol, &rule.from, &rule.to) == (Protocol::Any, &Selector::Any, &Selector::Any)
+        let is_catch_all = |rule: &FilterRule| {
+            rule.action != FilterAction::Allow
+                && (rule.protocol, &rule.from, &rule.to) == (RuleProtocol::Any, &Selector::Any, &Selector::Any)
         };
         let last = lines.iter_mut().rfind(|line| line.rule.is_some() && !line.closes_published());
         if let Some(last) = last.filter(|line| line.rule.as_ref().is_some_and(is_catch_all)) {
@@ -224,8 +226,9 @@ pub(super) fn closing_lines(scope: SuggestionScope<'_>) -> String {
     }
 }
 
-fn author(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> LineAuthor {
-    if rule.action != Action::Deny || rule.protocol != Protocol::Any || rule.options != RuleOptions::default() {
+fn author(rule: &FilterRule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> LineAuthor {
+    if rule.action != FilterAction::Deny || rule.protocol != RuleProtocol::Any || rule.options != RuleOptions::default()
+    {
         return LineAuthor::User;
     }
 

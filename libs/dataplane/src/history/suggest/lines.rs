@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
-use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, Protocol, domain};
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome};
+use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, RuleProtocol, domain};
 
 use super::SuggestionScope;
 use super::wildcards;
@@ -18,10 +18,10 @@ const MAX_LEFT_OUT: usize = 20;
 const MAX_UNRELATED: usize = 40;
 
 /// The ports of each protocol between two selectors, which are given by their texts.
-type PortsByPair = BTreeMap<(String, String, Protocol), BTreeSet<u16>>;
+type PortsByPair = BTreeMap<(String, String, RuleProtocol), BTreeSet<u16>>;
 
 /// A source, with a protocol and a port that it calls.
-type SourceAndPort = (String, Protocol, u16);
+type SourceAndPort = (String, RuleProtocol, u16);
 
 #[derive(Default)]
 pub(super) struct SuggestedLines {
@@ -56,7 +56,7 @@ impl SuggestedLines {
         let protocol = protocol_of(flow);
         let call = (source.to_owned(), protocol, flow.port);
         let names = Vec::from_iter(to.domains.iter().filter(|name| domain::is_name(name)).cloned());
-        if to.role == Role::Name && flow.fate == RecordedOutcome::Refused {
+        if to.role == RecordedEndKind::Name && flow.fate == RecordedOutcome::Refused {
             self.warn(
                 "A refused query shows no port, so `icmp` only lets its name resolve; a shadow policy shows both."
                     .to_owned(),
@@ -65,11 +65,11 @@ impl SuggestedLines {
         // A name needs a rule even if that does not open the address, or the query would get no answer.
         for name in &names {
             let lookups = self.lookups.entry(source.to_owned()).or_default();
-            if to.role != Role::Name || !lookups.contains_key(name) {
+            if to.role != RecordedEndKind::Name || !lookups.contains_key(name) {
                 lookups.insert(name.clone(), call.clone());
             }
         }
-        if to.role == Role::Server && !names.is_empty() {
+        if to.role == RecordedEndKind::Server && !names.is_empty() {
             self.servers.entry(call).or_default().insert(names);
         }
 
@@ -77,14 +77,14 @@ impl SuggestedLines {
         let Some(destination) = destination.filter(|_| !is_open || !matches!(scope, SuggestionScope::Cluster)) else {
             return;
         };
-        if to.role == Role::Server {
+        if to.role == RecordedEndKind::Server {
             self.literals.entry(source.to_owned()).or_default().insert(destination.to_owned());
         }
         let (pairs, selector) = match (from.role, scope) {
-            (Role::Device, SuggestionScope::Project { .. }) if is_open => {
+            (RecordedEndKind::Device, SuggestionScope::Project { .. }) if is_open => {
                 (&mut self.of_devices, Prefix::host(from.address).to_string())
             }
-            (Role::Anyone, SuggestionScope::Project { .. }) => (&mut self.published, source.to_owned()),
+            (RecordedEndKind::Anyone, SuggestionScope::Project { .. }) => (&mut self.published, source.to_owned()),
             _ => (&mut self.pairs, source.to_owned()),
         };
         pairs.entry((selector.clone(), destination.to_owned(), protocol)).or_default().insert(flow.port);
@@ -101,8 +101,11 @@ impl SuggestedLines {
         destination: Option<&str>,
     ) {
         let names = to.domains.iter().map(|name| format!("domain:{name}"));
-        let call =
-            (source.to_owned(), if to.role == Role::Name { Protocol::Any } else { protocol_of(flow) }, flow.port);
+        let call = (
+            source.to_owned(),
+            if to.role == RecordedEndKind::Name { RuleProtocol::Any } else { protocol_of(flow) },
+            flow.port,
+        );
         let flows = names.chain(destination.map(str::to_owned)).map(|to| (call.clone(), to));
         self.left_out.entry(reason).or_default().extend(flows);
     }
@@ -205,7 +208,12 @@ impl SuggestedLines {
         self.pairs.len() + self.of_devices.len() + self.published.len()
     }
 
-    fn write_rule(&self, text: &mut String, (from, to, protocol): &(String, String, Protocol), ports: &BTreeSet<u16>) {
+    fn write_rule(
+        &self,
+        text: &mut String,
+        (from, to, protocol): &(String, String, RuleProtocol),
+        ports: &BTreeSet<u16>,
+    ) {
         let ranges = if protocol.has_ports() { ranges_of(ports) } else { Vec::new() };
         // Without its ports the rule would allow all of them.
         if protocol.has_ports() && ranges.is_empty() {
@@ -230,7 +238,7 @@ impl SuggestedLines {
                 comment(text, &format!("Left out, because {reason}"));
             }
             for ((from, protocol, port), to) in flows.iter().take(MAX_LEFT_OUT) {
-                let traffic = if let Protocol::Number(number) = protocol {
+                let traffic = if let RuleProtocol::Number(number) = protocol {
                     describe_traffic(*number, *port)
                 } else {
                     "any".to_owned()
@@ -268,8 +276,8 @@ fn choose_names(servers: &BTreeMap<SourceAndPort, BTreeSet<Vec<String>>>) -> BTr
     chosen
 }
 
-fn protocol_of(flow: &RecordedFlow) -> Protocol {
-    if flow.protocol == ANY_PROTOCOL { Protocol::Any } else { Protocol::Number(flow.protocol) }
+fn protocol_of(flow: &RecordedFlow) -> RuleProtocol {
+    if flow.protocol == ANY_PROTOCOL { RuleProtocol::Any } else { RuleProtocol::Number(flow.protocol) }
 }
 
 pub(super) fn comment(text: &mut String, content: &str) {
@@ -280,9 +288,9 @@ pub(super) fn comment(text: &mut String, content: &str) {
 /// Explains a selector that is not the name of its end.
 fn remark(end: &RecordedEnd, selector: String) -> Option<(String, String)> {
     let remark = match end.role {
-        Role::Host => format!("is the host {}", end.name),
-        Role::Device if !selector.starts_with("device:") => format!("is device:{}", end.name),
-        Role::Container if selector.starts_with("net:") => {
+        RecordedEndKind::Host => format!("is the host {}", end.name),
+        RecordedEndKind::Device if !selector.starts_with("device:") => format!("is device:{}", end.name),
+        RecordedEndKind::Container if selector.starts_with("net:") => {
             "stands for containers with no project, service or label; label them for narrower rules".to_owned()
         }
         _ => return None,

@@ -1,6 +1,6 @@
 //! Suggested files, and the replay of their recordings.
 
-use overlay_wire::policy::recorded::Recorded;
+use overlay_wire::policy::recorded::RecordingData;
 use proptest::prelude::*;
 
 use super::*;
@@ -9,23 +9,23 @@ use crate::testing::ip;
 
 fn container(labels: &[(&str, &str)]) -> RecordedEnd {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    RecordedEnd { labels, network: "front".to_owned(), ..RecordedEnd::at(Role::Container, ip("10.42.1.5")) }
+    RecordedEnd { labels, network: "front".to_owned(), ..RecordedEnd::at(RecordedEndKind::Container, ip("10.42.1.5")) }
 }
 
 fn of_project(name: &str, service: &str) -> RecordedEnd {
     container(&[(project::KEY, name), (&format!("{}.{name}", project::KEY), service)])
 }
 
-fn outside(role: Role, address: &str, domains: &[&str]) -> RecordedEnd {
+fn outside(role: RecordedEndKind, address: &str, domains: &[&str]) -> RecordedEnd {
     RecordedEnd { domains: domains.iter().map(|it| (*it).to_owned()).collect(), ..RecordedEnd::at(role, ip(address)) }
 }
 
 /// The recording of TCP flows. Those from anyone lead to a published port.
 fn recording(flows: Vec<(RecordedEnd, RecordedEnd, u16, RecordedOutcome)>) -> [HostRecording; 1] {
-    let mut recorded = Recorded::default();
+    let mut recorded = RecordingData::default();
     recorded.coverage.is_detailed = true;
     for (source, destination, port, outcome) in flows {
-        let (from, defaults) = (recorded.ends.len() as u32, [true, true, source.role == Role::Anyone]);
+        let (from, defaults) = (recorded.ends.len() as u32, [true, true, source.role == RecordedEndKind::Anyone]);
         recorded.flows.push(RecordedFlow {
             from,
             to: from + 1,
@@ -40,19 +40,24 @@ fn recording(flows: Vec<(RecordedEnd, RecordedEnd, u16, RecordedOutcome)>) -> [H
 
 fn shop() -> Vec<(RecordedEnd, RecordedEnd, u16, RecordedOutcome)> {
     let [web, db] = ["web", "db"].map(|service| of_project("shop", service));
-    let host = RecordedEnd { name: "h1".to_owned(), ..RecordedEnd::at(Role::Host, ip("10.42.1.1")) };
+    let host = RecordedEnd { name: "h1".to_owned(), ..RecordedEnd::at(RecordedEndKind::Host, ip("10.42.1.1")) };
     let job = container(&[("run", "4f3a9c1d77"), ("team", "data")]);
     vec![
         (web.clone(), db.clone(), 5432, RecordedOutcome::Answered),
         (web.clone(), db.clone(), 5433, RecordedOutcome::Answered),
         (web.clone(), db.clone(), 5433, RecordedOutcome::Unanswered),
         (web.clone(), db.clone(), 22, RecordedOutcome::Unanswered),
-        (web.clone(), outside(Role::Server, "198.51.100.7", &["api.pay.test"]), 443, RecordedOutcome::Answered),
-        (web.clone(), outside(Role::Machine, "192.168.1.9", &["nas.lan"]), 445, RecordedOutcome::Answered),
-        (outside(Role::Anyone, "198.51.100.9", &[]), web.clone(), 80, RecordedOutcome::Answered),
+        (
+            web.clone(),
+            outside(RecordedEndKind::Server, "198.51.100.7", &["api.pay.test"]),
+            443,
+            RecordedOutcome::Answered,
+        ),
+        (web.clone(), outside(RecordedEndKind::Machine, "192.168.1.9", &["nas.lan"]), 445, RecordedOutcome::Answered),
+        (outside(RecordedEndKind::Anyone, "198.51.100.9", &[]), web.clone(), 80, RecordedOutcome::Answered),
         (host, web, 80, RecordedOutcome::Needed),
         (job, container(&[]), 6379, RecordedOutcome::Answered),
-        (db, outside(Role::Server, "198.51.100.8", &[]), 25, RecordedOutcome::Refused),
+        (db, outside(RecordedEndKind::Server, "198.51.100.8", &[]), 25, RecordedOutcome::Refused),
     ]
 }
 
@@ -159,14 +164,14 @@ fn passes(text: &str, from: &RecordedEnd, to: &RecordedEnd, port: u16) -> bool {
         == Default::default()
 }
 
-fn with(circumstance: Circumstance, end: RecordedEnd) -> RecordedEnd {
+fn with(circumstance: EndAttribute, end: RecordedEnd) -> RecordedEnd {
     RecordedEnd { circumstance: Some(circumstance), ..end }
 }
 
 #[test]
 fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
     let (agent, web) = (container(&[("role", "agent")]), of_project("shop", "web"));
-    let github = outside(Role::Server, "198.51.100.20", &["github.test"]);
+    let github = outside(RecordedEndKind::Server, "198.51.100.20", &["github.test"]);
     let recordings =
         recording([shop(), vec![(agent.clone(), github.clone(), 443, RecordedOutcome::Answered)]].concat());
     let current = "allow tcp/443 from role=agent to domain:github.test\n# The sandbox\ndeny any from role=agent to any\n\
@@ -175,9 +180,10 @@ fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
     for PolicySuggestion { text, .. } in in_both_scopes(&recordings, current) {
         assert!(text.starts_with(current.split("allow tcp/22").next().unwrap()), "{text}");
         assert!(
-            passes(&text, &agent, &github, 443) && passes(&text, &outside(Role::Anyone, "192.0.2.102", &[]), &web, 80)
+            passes(&text, &agent, &github, 443)
+                && passes(&text, &outside(RecordedEndKind::Anyone, "192.0.2.102", &[]), &web, 80)
         );
-        assert!(!passes(&text, &outside(Role::Anyone, "192.0.2.103", &[]), &web, 80), "{text}");
+        assert!(!passes(&text, &outside(RecordedEndKind::Anyone, "192.0.2.103", &[]), &web, 80), "{text}");
         for other in [&agent, &of_project("blog", "web")] {
             assert!(!passes(&text, other, &web, 80) && !passes(&text, other, &web, 22), "{text}");
         }
@@ -196,7 +202,7 @@ fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
             "{text}"
         );
         assert!(!passes(&text, &web, &of_project("shop", "db"), 22), "{text}");
-        assert!(!passes(&text, &outside(Role::Anyone, "192.0.2.1", &[]), &web, 80), "{text}");
+        assert!(!passes(&text, &outside(RecordedEndKind::Anyone, "192.0.2.1", &[]), &web, 80), "{text}");
         let useless = |it: &crate::PolicyWarning| matches!(it, crate::PolicyWarning::Shadowed { .. });
         assert!(!crate::testing::policy(&text).warnings().iter().any(useless), "{text}");
     }
@@ -204,7 +210,8 @@ fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
 
 #[test]
 fn device_gets_no_rule_that_outlasts_its_networks() {
-    let laptop = RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(Role::Device, ip("10.42.1.250")) };
+    let laptop =
+        RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(RecordedEndKind::Device, ip("10.42.1.250")) };
     let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, RecordedOutcome::Answered)]);
     recordings[0].recorded.flows[0].defaults = [true; 3];
     for PolicySuggestion { text, .. } in in_both_scopes(&recordings, "default members") {
@@ -213,7 +220,10 @@ fn device_gets_no_rule_that_outlasts_its_networks() {
         later[0].recorded.flows[0].defaults = [false; 3];
         assert_eq!(replay(&later, &text.parse().unwrap()).len(), 1, "{text}");
 
-        let heir = RecordedEnd { network: "default".to_owned(), ..RecordedEnd::at(Role::Container, ip("10.42.1.250")) };
+        let heir = RecordedEnd {
+            network: "default".to_owned(),
+            ..RecordedEnd::at(RecordedEndKind::Container, ip("10.42.1.250"))
+        };
         assert!(!passes(&text, &heir, &of_project("shop", "db"), 5432), "{text}");
     }
 }
@@ -222,14 +232,14 @@ fn device_gets_no_rule_that_outlasts_its_networks() {
 fn queries_of_dockers_resolver_get_no_rule_and_another_resolver_makes_the_verdict_unknown() {
     let web = of_project("shop", "web");
     let recorded = |circumstance| {
-        let resolver = with(circumstance, outside(Role::Server, "192.0.2.254", &[]));
-        let server = outside(Role::Server, "198.51.100.7", &["git.test"]);
+        let resolver = with(circumstance, outside(RecordedEndKind::Server, "192.0.2.254", &[]));
+        let server = outside(RecordedEndKind::Server, "198.51.100.7", &["git.test"]);
         recording(vec![
             (web.clone(), resolver, 53, RecordedOutcome::Answered),
             (web.clone(), server, 443, RecordedOutcome::Answered),
         ])
     };
-    for (circumstance, doubts) in [(Circumstance::HostResolver, 0), (Circumstance::OwnResolver, 1)] {
+    for (circumstance, doubts) in [(EndAttribute::HostResolver, 0), (EndAttribute::OwnResolver, 1)] {
         for PolicySuggestion { text, warnings, .. } in in_both_scopes(&recorded(circumstance), "default members") {
             let replay = replay_all(&recorded(circumstance), &text.parse().unwrap());
             assert!(!text.contains("192.0.2.254") && replay.changed.is_empty(), "{text}");
@@ -239,20 +249,22 @@ fn queries_of_dockers_resolver_get_no_rule_and_another_resolver_makes_the_verdic
 
     // Without a rule about a domain, Docker's resolver must still get through.
     let by_address = "allow tcp/443 from any to any\ndefault deny".parse().unwrap();
-    assert_eq!(replay(&recorded(Circumstance::HostResolver), &by_address)[0].traffic, "tcp/53");
+    assert_eq!(replay(&recorded(EndAttribute::HostResolver), &by_address)[0].traffic, "tcp/53");
 }
 
 #[test]
 fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
     let web = of_project("shop", "web");
-    let server =
-        RecordedEnd { aliases: vec!["b.cdn.test".to_owned()], ..outside(Role::Server, "198.51.100.7", &["a.test"]) };
+    let server = RecordedEnd {
+        aliases: vec!["b.cdn.test".to_owned()],
+        ..outside(RecordedEndKind::Server, "198.51.100.7", &["a.test"])
+    };
     assert!(!passes("deny any from any to domain:b.cdn.test", &web, &server, 443));
     assert!(passes("deny any from any to domain:c.cdn.test", &web, &server, 443));
 
     let mut older = recording(vec![(
         web.clone(),
-        outside(Role::Server, "198.51.100.7", &["a.test"]),
+        outside(RecordedEndKind::Server, "198.51.100.7", &["a.test"]),
         443,
         RecordedOutcome::Answered,
     )]);
@@ -262,10 +274,10 @@ fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
     }
 
     let (late, allowed) =
-        (with(Circumstance::Expired, server), "default deny\nallow tcp/443 from any to domain:a.test");
+        (with(EndAttribute::Expired, server), "default deny\nallow tcp/443 from any to domain:a.test");
     assert!(!passes(allowed, &web, &late, 443) && passes(&format!("{allowed} renew"), &web, &late, 443));
 
-    let name = outside(Role::Name, "0.0.0.0", &["2.0.0.127.list.test"]);
+    let name = outside(RecordedEndKind::Name, "0.0.0.0", &["2.0.0.127.list.test"]);
     assert!(!passes(allowed, &web, &name, 53));
     let text = suggest(
         &recording(vec![(web.clone(), name.clone(), 53, RecordedOutcome::Answered)]),
@@ -279,7 +291,12 @@ fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
 #[test]
 fn names_at_one_address_keep_their_own_ports() {
     let call = |names, port| {
-        (of_project("shop", "web"), outside(Role::Server, "198.51.100.7", names), port, RecordedOutcome::Answered)
+        (
+            of_project("shop", "web"),
+            outside(RecordedEndKind::Server, "198.51.100.7", names),
+            port,
+            RecordedOutcome::Answered,
+        )
     };
     let both = &["a.test", "mail.test"][..];
     let recordings = recording(vec![call(&both[..1], 443), call(both, 587), call(both, 443)]);
@@ -295,7 +312,12 @@ fn names_at_one_address_keep_their_own_ports() {
 #[test]
 fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
     let call = |service, name: String| {
-        (of_project("shop", service), outside(Role::Server, "198.51.100.7", &[&name]), 443, RecordedOutcome::Answered)
+        (
+            of_project("shop", service),
+            outside(RecordedEndKind::Server, "198.51.100.7", &[&name]),
+            443,
+            RecordedOutcome::Answered,
+        )
     };
     let videos = (0..20).map(|it| call("player", format!("rr{it}---sn.video.example")));
     let crawled = (0..150).map(|it| call("crawler", format!("site{it}.example")));
@@ -316,9 +338,15 @@ fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
 #[test]
 fn missing_lines_are_added_to_the_file_and_outrank_none_of_its_refusals() {
     let nightly = |name, port| {
-        (of_project("shop", "db"), outside(Role::Server, "198.51.100.30", &[name]), port, RecordedOutcome::Refused)
+        (
+            of_project("shop", "db"),
+            outside(RecordedEndKind::Server, "198.51.100.30", &[name]),
+            port,
+            RecordedOutcome::Refused,
+        )
     };
-    let stranger = (outside(Role::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, RecordedOutcome::Refused);
+    let stranger =
+        (outside(RecordedEndKind::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, RecordedOutcome::Refused);
     let later = recording(vec![nightly("backup.test", 443), nightly("mail.test", 25), stranger]);
 
     for PolicySuggestion { text: current, .. } in
@@ -351,8 +379,8 @@ proptest! {
         let text_with = |word: &str| {
             let own = || word.to_owned();
             let from = RecordedEnd { services: vec![own()], ..container(&[(project::KEY, word), ("role", word), (word, "a")]) };
-            let host = RecordedEnd { name: own(), ..RecordedEnd::at(Role::Host, ip("10.42.1.1")) };
-            let flows = [outside(Role::Server, "198.51.100.7", &[word]), host].map(|to| (from.clone(), to, 443, RecordedOutcome::Answered));
+            let host = RecordedEnd { name: own(), ..RecordedEnd::at(RecordedEndKind::Host, ip("10.42.1.1")) };
+            let flows = [outside(RecordedEndKind::Server, "198.51.100.7", &[word]), host].map(|to| (from.clone(), to, 443, RecordedOutcome::Answered));
             suggest(&recording(flows.to_vec()), SuggestionScope::Cluster, &[own()]).text
         };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyDirection, PolicyProtocol, RuleAction, Tier};
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyDirection, PolicyProtocol, PolicyTier, RuleAction};
 
 use super::NetworkPolicySet;
 use crate::policy::RequestInspection;
@@ -64,7 +64,7 @@ impl NetworkPolicySet {
             let applying = || sets.iter().flat_map(|set| &set.subject_of).copied();
             let isolation = applying().filter_map(|number| {
                 let (_, policy) = self.policy(number)?;
-                let isolates = policy.tier == Tier::Namespace && policy.rules(direction).is_some();
+                let isolates = policy.tier == PolicyTier::Namespace && policy.rules(direction).is_some();
                 isolates.then_some(PodIsolation { is_audited: policy.audit, policy: number })
             });
             let mut named: BTreeMap<_, Vec<u32>> = BTreeMap::new();

@@ -1,6 +1,6 @@
 //! Describes verdicts, for `trace`, the log and `policy try`.
 
-use overlay_wire::kubernetes::policy::{HTTP_ANNOTATION, PolicyDirection, Tier};
+use overlay_wire::kubernetes::policy::{HTTP_ANNOTATION, PolicyDirection, PolicyTier};
 
 use super::{CompiledPodPolicy, DenialSource, NetworkPolicySet, PodVerdict, PodVerdicts, RuleRef};
 use crate::pending;
@@ -67,9 +67,9 @@ impl NetworkPolicySet {
     fn describe_policy(&self, number: u32) -> String {
         let Some((key, policy)) = self.policy(number) else { return format!("policy {number}") };
         match policy.tier {
-            Tier::Admin(priority) => format!("{} {key} (Admin, priority {priority})", policy.kind()),
-            Tier::Namespace => format!("{} {key}", policy.kind()),
-            Tier::Baseline(priority) => format!("{} {key} (Baseline, priority {priority})", policy.kind()),
+            PolicyTier::Admin(priority) => format!("{} {key} (Admin, priority {priority})", policy.kind()),
+            PolicyTier::Namespace => format!("{} {key}", policy.kind()),
+            PolicyTier::Baseline(priority) => format!("{} {key} (Baseline, priority {priority})", policy.kind()),
         }
     }
 }

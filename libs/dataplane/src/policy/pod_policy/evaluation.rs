@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use overlay_wire::kubernetes::policy::{Party, PolicyDirection, PolicyProtocol, RuleAction};
+use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyPeer, PolicyProtocol, RuleAction};
 
 use super::class::DirectionClass;
 use super::rule_list::{ListedRule, PortMatches, RuleList};
@@ -274,10 +274,10 @@ impl<'a> RuleSearch<'a> {
         let listed = self.list.rules.get(number as usize).filter(|rule| rule.has_exceptions);
         listed.and_then(|it| self.policies.rule(self.direction, it.origin)).is_some_and(|rule| {
             !rule.parties.iter().any(|party| match party {
-                Party::Block { range, except } => {
+                PolicyPeer::Block { range, except } => {
                     range.contains(self.address) && !except.iter().any(|part| part.contains(self.address))
                 }
-                Party::Anyone | Party::Pods(_) | Party::Nodes(_) | Party::Domain(_) => false,
+                PolicyPeer::Anyone | PolicyPeer::Pods(_) | PolicyPeer::Nodes(_) | PolicyPeer::Domain(_) => false,
             })
         })
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyProtocol, Ports};
+use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyPorts, PolicyProtocol};
 use overlay_wire::packet::protocol;
 
 use super::{
@@ -264,8 +264,8 @@ impl<'a> TrafficCalculator<'a> {
         let rule = |number: &u32| self.policies.rule(self.direction, list.rules.get(*number as usize)?.origin);
         let ports = verdict_key.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);
         let numbered = ports.filter_map(|ports| match *ports {
-            Ports::Numbered { protocol, first, last } => Some((protocol, first, last)),
-            Ports::All | Ports::Named { .. } => None,
+            PolicyPorts::Numbered { protocol, first, last } => Some((protocol, first, last)),
+            PolicyPorts::All | PolicyPorts::Named { .. } => None,
         });
         let named = verdict_key.named_ports.iter().map(|&((protocol, port), _)| (protocol, port, port));
         let ranges = numbered.chain(named).filter(|(own, ..)| *own == protocol);

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{
-    Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyDirection, PolicyRule, PolicyTables,
+    KubernetesPolicy, LabelOperator, NamespaceSelector, ObjectLabels, Pod, PodSet, PolicyDirection, PolicyPeer,
+    PolicyRule, PolicyTables,
 };
 
 use super::rule_list::{RuleList, RuleRef};
@@ -13,7 +14,7 @@ use super::rule_list::{RuleList, RuleRef};
 #[derive(Debug, Default)]
 pub struct NetworkPolicySet {
     /// In the order of evaluation.
-    policies: Vec<(String, Arc<Policy>)>,
+    policies: Vec<(String, Arc<KubernetesPolicy>)>,
     lists: [RuleList; 2],
     pub(super) namespaces: BTreeMap<String, Arc<ObjectLabels>>,
     sets: Vec<SetUses>,
@@ -47,9 +48,10 @@ impl NetworkPolicySet {
         let sets = set_uses(&policies, &lists);
         let mut sets_by_demand: HashMap<_, SetsByLabel> = HashMap::new();
         for (number, SetUses { set, .. }) in (0u32..).zip(&sets) {
-            let namespace = if let Namespaces::Named(name) = &set.namespaces { Some(name.clone()) } else { None };
+            let namespace =
+                if let NamespaceSelector::Named(name) = &set.namespaces { Some(name.clone()) } else { None };
             let index = sets_by_demand.entry(namespace).or_default();
-            let Some(demand) = set.pods.0.iter().find(|requirement| requirement.operator == Operator::In) else {
+            let Some(demand) = set.pods.0.iter().find(|requirement| requirement.operator == LabelOperator::In) else {
                 index.without.push(number);
                 continue;
             };
@@ -67,13 +69,13 @@ impl NetworkPolicySet {
 
     /// All policies with their keys, in the order of evaluation.
     #[must_use]
-    pub fn all(&self) -> &[(String, Arc<Policy>)] {
+    pub fn all(&self) -> &[(String, Arc<KubernetesPolicy>)] {
         &self.policies
     }
 
     /// The key and content of the policy with this number.
     #[must_use]
-    pub fn policy(&self, number: u32) -> Option<(&str, &Policy)> {
+    pub fn policy(&self, number: u32) -> Option<(&str, &KubernetesPolicy)> {
         self.policies.get(number as usize).map(|(key, policy)| (key.as_str(), policy.as_ref()))
     }
 
@@ -117,8 +119,8 @@ impl NetworkPolicySet {
         });
         candidates.filter_map(|number| self.sets.get(*number as usize)).filter(|SetUses { set, .. }| {
             let is_in_scope = match &set.namespaces {
-                Namespaces::Named(name) => *name == pod.namespace,
-                Namespaces::Selected(selector) => selector.matches(namespace),
+                NamespaceSelector::Named(name) => *name == pod.namespace,
+                NamespaceSelector::Selected(selector) => selector.matches(namespace),
             };
             is_in_scope && set.pods.matches(&pod.labels)
         })
@@ -126,7 +128,7 @@ impl NetworkPolicySet {
 }
 
 /// Collects the distinct sets of pods that policies name.
-fn set_uses(policies: &[(String, Arc<Policy>)], lists: &[RuleList; 2]) -> Vec<SetUses> {
+fn set_uses(policies: &[(String, Arc<KubernetesPolicy>)], lists: &[RuleList; 2]) -> Vec<SetUses> {
     let mut uses: HashMap<&PodSet, (Vec<u32>, [Vec<u32>; 2])> = HashMap::new();
     for (number, (_, policy)) in (0u32..).zip(policies) {
         uses.entry(&policy.subject).or_default().0.push(number);
@@ -134,7 +136,7 @@ fn set_uses(policies: &[(String, Arc<Policy>)], lists: &[RuleList; 2]) -> Vec<Se
             let rules = lists[direction as usize].rules_of(number).zip(policy.rules(direction).unwrap_or_default());
             for (rule, content) in rules {
                 for party in &content.parties {
-                    if let Party::Pods(set) = party {
+                    if let PolicyPeer::Pods(set) = party {
                         uses.entry(set).or_default().1[direction as usize].push(rule);
                     }
                 }

@@ -3,7 +3,7 @@
 //! Policies add up. One that admits a connection without a limit lets every request pass, and so does one whose limit is on audit.
 
 use overlay_wire::kubernetes::policy::PolicyDirection;
-use overlay_wire::policy::Requests;
+use overlay_wire::policy::RequestMatcher;
 
 use super::evaluation::RuleSearch;
 use super::rule_list::ListedRule;
@@ -17,7 +17,7 @@ use crate::policy::{FlowEnd, FlowTuple, RequestInspection};
 pub(in crate::policy) struct AllowedRequests<'a> {
     /// The policy's key.
     pub(in crate::policy) policy: &'a str,
-    pub(in crate::policy) requests: &'a Requests,
+    pub(in crate::policy) requests: &'a RequestMatcher,
     pub(in crate::policy) is_audited: bool,
     /// The end whose unknown labels decide whether the policy admits the connection.
     pub(in crate::policy) unknown: Option<FlowEnd>,

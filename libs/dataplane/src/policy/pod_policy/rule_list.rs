@@ -8,7 +8,8 @@ use std::sync::Arc;
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Party, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
+    KubernetesPolicy, LabelSelector, PolicyDirection, PolicyPeer, PolicyPorts, PolicyProtocol, PolicyRule, PolicyTier,
+    RuleAction, SelectableNode,
 };
 
 use crate::policy::RequestInspection;
@@ -40,12 +41,12 @@ pub(super) struct ListedRule {
 }
 
 impl ListedRule {
-    fn new(direction: PolicyDirection, origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
+    fn new(direction: PolicyDirection, origin: RuleRef, policy: &KubernetesPolicy, rule: &PolicyRule) -> Self {
         let has_exceptions =
-            rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
+            rule.parties.iter().any(|party| matches!(party, PolicyPeer::Block { except, .. } if !except.is_empty()));
         let ranges = rule.ports.iter().filter_map(|ports| match *ports {
-            Ports::Numbered { protocol, first, last } => (first < last).then_some((protocol, first, last)),
-            Ports::All | Ports::Named { .. } => None,
+            PolicyPorts::Numbered { protocol, first, last } => (first < last).then_some((protocol, first, last)),
+            PolicyPorts::All | PolicyPorts::Named { .. } => None,
         });
         let mut ranges: Vec<_> = ranges.collect();
         ranges.sort_unstable();
@@ -147,7 +148,7 @@ impl RuleList {
     /// Lists the rules of `policies`, which are in the order of evaluation.
     pub(super) fn new(
         direction: PolicyDirection,
-        policies: &[(String, Arc<Policy>)],
+        policies: &[(String, Arc<KubernetesPolicy>)],
         nodes: &BTreeMap<String, Arc<SelectableNode>>,
     ) -> Self {
         let (mut rules, mut starts, mut draft) = (Vec::new(), vec![0], DraftIndexes::default());
@@ -160,9 +161,9 @@ impl RuleList {
             }
             starts.push(next);
             match policy.tier {
-                Tier::Admin(_) => namespace_tier = next..next,
-                Tier::Namespace => namespace_tier.end = next,
-                Tier::Baseline(_) => {}
+                PolicyTier::Admin(_) => namespace_tier = next..next,
+                PolicyTier::Namespace => namespace_tier.end = next,
+                PolicyTier::Baseline(_) => {}
             }
         }
         draft.resolve_nodes(nodes);
@@ -231,26 +232,28 @@ impl<'a> DraftIndexes<'a> {
         let add = |list: &mut Vec<u32>| list.extend((list.last() != Some(&number)).then_some(number));
         for party in &rule.parties {
             add(match party {
-                Party::Anyone => &mut self.for_anyone,
-                Party::Pods(_) => &mut self.for_pods,
-                Party::Block { range, .. } => self.blocks.entry(*range).or_default(),
-                Party::Nodes(selector) => self.nodes.entry(selector).or_default(),
-                Party::Domain(pattern) => self.domains.entry(pattern.trim_start_matches('*').to_owned()).or_default(),
+                PolicyPeer::Anyone => &mut self.for_anyone,
+                PolicyPeer::Pods(_) => &mut self.for_pods,
+                PolicyPeer::Block { range, .. } => self.blocks.entry(*range).or_default(),
+                PolicyPeer::Nodes(selector) => self.nodes.entry(selector).or_default(),
+                PolicyPeer::Domain(pattern) => {
+                    self.domains.entry(pattern.trim_start_matches('*').to_owned()).or_default()
+                }
             });
         }
         for ports in &rule.ports {
             match *ports {
-                Ports::All => std::iter::once(&mut self.all_ports).chain(&mut self.whole).for_each(add),
-                Ports::Numbered { protocol, first: 0, last: u16::MAX } => add(&mut self.whole[protocol as usize]),
-                Ports::Numbered { protocol, first, last } if first == last => {
+                PolicyPorts::All => std::iter::once(&mut self.all_ports).chain(&mut self.whole).for_each(add),
+                PolicyPorts::Numbered { protocol, first: 0, last: u16::MAX } => add(&mut self.whole[protocol as usize]),
+                PolicyPorts::Numbered { protocol, first, last } if first == last => {
                     add(self.single[protocol as usize].entry(first).or_default());
                 }
-                Ports::Numbered { protocol, first, last } => {
+                PolicyPorts::Numbered { protocol, first, last } => {
                     for page in first.to_be_bytes()[0]..=last.to_be_bytes()[0] {
                         add(self.ranges[protocol as usize].entry(page).or_default());
                     }
                 }
-                Ports::Named { protocol, ref name } => {
+                PolicyPorts::Named { protocol, ref name } => {
                     self.port_names.entry(name.clone()).or_default().push((protocol, number));
                 }
             }

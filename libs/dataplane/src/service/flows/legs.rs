@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::mesh::{Side, is_ticket};
+use overlay_wire::mesh::{MeshSide, is_ticket};
 
 use super::{NatFlow, NatKey, NatShard, NatTable};
 use crate::service::saved::SavedFlow;
@@ -19,10 +19,10 @@ pub(crate) enum LegStep {
 
 impl LegStep {
     pub(crate) fn of(flow: &SavedFlow) -> Self {
-        match (Side::of(flow.vip.ip()), flow.mask.and_then(|mask| Side::of(mask.ip()))) {
-            (Some(Side::Client), _) => Self::FromClientProxy,
-            (Some(Side::Server), _) => Self::FromServerProxy,
-            (None, Some(Side::Server)) => Self::ToServerProxy,
+        match (MeshSide::of(flow.vip.ip()), flow.mask.and_then(|mask| MeshSide::of(mask.ip()))) {
+            (Some(MeshSide::Client), _) => Self::FromClientProxy,
+            (Some(MeshSide::Server), _) => Self::FromServerProxy,
+            (None, Some(MeshSide::Server)) => Self::ToServerProxy,
             (None, _) => Self::FromClient,
         }
     }
@@ -45,7 +45,7 @@ impl NatTable {
 
     /// The client to whom a flow's ticket was issued: its source, or on the server's side the client that this source hides.
     fn client_of_ticket(&self, shard: &NatShard, flow: &NatFlow, ticket: IpAddr) -> Option<IpAddr> {
-        if Side::of(ticket) == Some(Side::Client) {
+        if MeshSide::of(ticket) == Some(MeshSide::Client) {
             return Some(flow.client.ip());
         }
 

@@ -100,7 +100,8 @@ fn external_address_is_translated_at_the_ports_of_its_service_alone() {
     let sent_to = |source_port, port, flags| {
         let mut packet = segment(CLIENT, source_port, "203.0.113.1", port, flags, 1000, 0, 0);
         let headers = Headers::parse(&packet).unwrap();
-        let outcome = host.translator.direct(host.context(), &headers, &mut packet, Sums::Complete, host.world.now);
+        let outcome =
+            host.translator.direct(host.context(), &headers, &mut packet, ChecksumState::Complete, host.world.now);
         (outcome, ends(&packet).1)
     };
     assert_eq!([sent_to(1000, 80, SYN), sent_to(1000, 80, ACK)], [(ForwardOutcome::Translated, at(TWO[1])); 2]);
@@ -122,7 +123,7 @@ fn pod_outside_the_source_ranges_is_dropped_and_does_not_leave_as_its_node() {
         let mut syn = segment(CLIENT, 1000, "203.0.113.1", 80, SYN, 1000, 0, 0);
         let headers = Headers::parse(&syn).unwrap();
         assert_eq!(
-            host.translator.direct(host.context(), &headers, &mut syn, Sums::Complete, host.world.now),
+            host.translator.direct(host.context(), &headers, &mut syn, ChecksumState::Complete, host.world.now),
             expected
         );
     }

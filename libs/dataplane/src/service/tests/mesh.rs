@@ -2,7 +2,7 @@
 
 use overlay_routing::fib::Fib;
 use overlay_wire::icmp::tcp_reset;
-use overlay_wire::mesh::{PROXY_PORT, Side, ticket_ranges};
+use overlay_wire::mesh::{MeshSide, PROXY_PORT, ticket_ranges};
 
 use super::*;
 use crate::policy::FlowTuple;
@@ -108,7 +108,7 @@ impl Host {
             let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
             let translate =
                 if self.services.is_virtual(dst.ip()) { NatTranslator::forward } else { NatTranslator::direct };
-            match translate(&self.translator, self.context(), &headers, bytes, Sums::Complete, now) {
+            match translate(&self.translator, self.context(), &headers, bytes, ChecksumState::Complete, now) {
                 ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return SendOutcome::Lost(reason),
                 _ => self.world.out(bytes),
             }
@@ -117,7 +117,7 @@ impl Host {
             return verdict.drop_reason().map_or_else(|| SendOutcome::ToPeer(ends(bytes)), SendOutcome::Lost);
         }
         let headers = Headers::parse(bytes).unwrap();
-        let inward = self.translator.inward(self.context(), &headers, bytes, Sums::Complete, self.world.now);
+        let inward = self.translator.inward(self.context(), &headers, bytes, ChecksumState::Complete, self.world.now);
         match if inward == BackwardOutcome::Direct { self.backward(bytes) } else { inward } {
             BackwardOutcome::Refused(reason) | BackwardOutcome::Dropped(reason) => SendOutcome::Lost(reason),
             BackwardOutcome::Turned { reset, .. } => SendOutcome::Turned(ends(&reset)),
@@ -140,7 +140,7 @@ impl Host {
         assert_eq!(self.send((client, at("10.96.0.1:80")), SYN, false), SendOutcome::ToPeer((client, instance)));
         assert_eq!(self.send((instance, client), SYN | ACK, true), SendOutcome::Turned((client, instance)));
         let (ticket, to) = self.open((client, at("10.96.0.1:80")));
-        assert_eq!((Side::of(ticket.ip()), to), (Some(Side::Client), proxy(PROXY_PORT)));
+        assert_eq!((MeshSide::of(ticket.ip()), to), (Some(MeshSide::Client), proxy(PROXY_PORT)));
         ticket.ip()
     }
 }
@@ -156,7 +156,11 @@ fn instance_sees_the_client_behind_the_proxy() {
     host.advance(Duration::from_secs(3));
     assert_eq!(host.call(40_002), ticket);
     let frontend = host.services.find(at("10.96.0.1:80"), overlay_wire::packet::protocol::TCP).expect("the service");
-    assert_eq!((frontend.algorithm, frontend.has_maglev()), (Algorithm::Maglev, false), "a table takes 128 KiB");
+    assert_eq!(
+        (frontend.algorithm, frontend.has_maglev()),
+        (BalancingAlgorithm::Maglev, false),
+        "a table takes 128 KiB"
+    );
 }
 
 #[test]
@@ -175,7 +179,7 @@ fn ticket_serves_only_the_proxy_only_for_its_service_and_only_while_its_client_i
     let (ticket, no_ticket) = (host.call(40_000), SendOutcome::Lost(DropReason::NoTicket));
     assert_eq!(host.send((at("10.42.1.7:50000"), (ticket, 7).into()), SYN, false), no_ticket);
     assert_eq!(host.send((proxy(50_000), (ticket, 8).into()), SYN, false), no_ticket);
-    for side in [Side::Client, Side::Server] {
+    for side in [MeshSide::Client, MeshSide::Server] {
         assert_eq!(host.send((proxy(50_000), (side.ticket(ticket, 1), 7).into()), SYN, false), no_ticket);
     }
     assert_eq!(

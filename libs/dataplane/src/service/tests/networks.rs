@@ -30,7 +30,7 @@ fn host(rules: &str, backends: &[&str], links: &[&str]) -> Host {
 /// Sends a packet that is for no service, and returns its headers as the filter sees them.
 fn send(host: &mut Host, mut packet: Vec<u8>) -> Headers {
     let headers = Headers::parse(&packet).unwrap();
-    host.translator.direct(host.context(), &headers, &mut packet, Sums::Complete, host.world.now);
+    host.translator.direct(host.context(), &headers, &mut packet, ChecksumState::Complete, host.world.now);
     check(&packet);
     assert!(matches!(host.world.out(&mut packet), Verdict::Forward(_)));
     Headers::parse(&packet).unwrap()

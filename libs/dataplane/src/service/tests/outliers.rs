@@ -8,7 +8,7 @@ const NEIGHBOUR: &str = "10.42.1.6";
 const NEWCOMER: &str = "10.42.1.7";
 
 fn two_backends() -> Host {
-    Host::new(&TWO, &FrontendOptions { retries: 0, ..with(Algorithm::RoundRobin) })
+    Host::new(&TWO, &FrontendOptions { retries: 0, ..with(BalancingAlgorithm::RoundRobin) })
 }
 
 /// Connects once from each port, and counts the connects that each backend gets. Those in `refusing` answer with a reset.

@@ -7,7 +7,7 @@ use crate::service::recent::memory;
 fn open_connection_outlives_two_kills_and_one_that_has_ended_does_not() {
     let memory = memory(16);
     let start = || {
-        let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+        let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
         let (recent, left) = RecentFlows::take_over(Arc::clone(&memory));
         host.translator = NatTranslator::new(16_000, [3; 16], host.world.now).with_recent(Some(recent));
         let count = host.translator.restore(&left, host.world.now);
@@ -48,7 +48,7 @@ fn connection_that_was_given_another_port_goes_on_after_a_restart() {
     host.answer(backend, 1000, SYN | ACK);
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
+    host.translator.direct(host.context(), &headers, &mut direct, ChecksumState::Complete, host.world.now);
     let shown = ends(&direct).0;
     host.world.out(&mut direct);
     host.answer(backend, shown.port(), SYN | ACK);
@@ -58,6 +58,7 @@ fn connection_that_was_given_another_port_goes_on_after_a_restart() {
     assert_eq!(later.translator.restore(&saved, later.world.now), 2);
     let mut data = segment(CLIENT, 1000, "10.42.2.5", 8080, ACK, 1001, 5001, 10);
     let headers = Headers::parse(&data).unwrap();
-    let outcome = later.translator.direct(later.context(), &headers, &mut data, Sums::Complete, later.world.now);
+    let outcome =
+        later.translator.direct(later.context(), &headers, &mut data, ChecksumState::Complete, later.world.now);
     assert_eq!((outcome, ends(&data)), (ForwardOutcome::Translated, (shown, backend)));
 }

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use overlay_wire::packet::{Headers, Icmp, Transport, protocol};
-use overlay_wire::rewrite::{Ends, Sums};
+use overlay_wire::packet::{Headers, IcmpHeader, Transport, protocol};
+use overlay_wire::rewrite::{AddressRewrite, ChecksumState};
 
 use super::super::NatContext;
 use super::super::echoes::EchoKey;
@@ -30,7 +30,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         if !opens(headers) && self.detours.load(Ordering::Relaxed) == 0 {
@@ -67,7 +67,7 @@ impl NatTranslator {
         headers: &Headers,
         key: &NatKey,
         now: FlowTime,
-    ) -> Result<Option<Ends>, DropReason> {
+    ) -> Result<Option<AddressRewrite>, DropReason> {
         let answers = NatKey { protocol: key.protocol, src: key.dst, dst: key.src };
         let mut shard = self.flows.shard(key.src);
         match shard.find(key, now.ms) {
@@ -119,14 +119,14 @@ impl NatTranslator {
             (Transport::Icmp(icmp), Some(_)) if icmp.is_error => {
                 self.forward_error(headers, packet, now_ms) == ForwardOutcome::Translated
             }
-            (Transport::Icmp(Icmp { kind, id: Some(id), .. }), Some(shown))
+            (Transport::Icmp(IcmpHeader { kind, id: Some(id), .. }), Some(shown))
                 if ECHO_REQUESTS.contains(&(headers.protocol, kind)) =>
             {
                 let key = EchoKey { shown, server: headers.dst, id };
                 self.echoes.lock().insert(key, self.flows.secret_hash_of(key), headers.src, now_ms);
                 self.detours.fetch_add(1, Ordering::Relaxed);
-                let ends = Ends { src: Some(SocketAddr::new(shown, 0)), dst: None };
-                return self.change(headers, packet, &ends, Sums::Complete, now_ms);
+                let ends = AddressRewrite { src: Some(SocketAddr::new(shown, 0)), dst: None };
+                return self.change(headers, packet, &ends, ChecksumState::Complete, now_ms);
             }
             _ => false,
         };
@@ -142,7 +142,7 @@ impl NatTranslator {
         packet: &mut [u8],
         now_ms: u64,
     ) -> BackwardOutcome {
-        let Transport::Icmp(Icmp { kind, id: Some(id), .. }) = headers.transport else {
+        let Transport::Icmp(IcmpHeader { kind, id: Some(id), .. }) = headers.transport else {
             return BackwardOutcome::Direct;
         };
         let Some(own) =
@@ -156,8 +156,8 @@ impl NatTranslator {
         self.change(
             headers,
             packet,
-            &Ends { src: None, dst: Some(SocketAddr::new(client, 0)) },
-            Sums::Complete,
+            &AddressRewrite { src: None, dst: Some(SocketAddr::new(client, 0)) },
+            ChecksumState::Complete,
             now_ms,
         );
         BackwardOutcome::Translated

@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use overlay_wire::icmp::{Quote, tcp_reset};
-use overlay_wire::mesh::{PROXY_PORT, Side};
+use overlay_wire::icmp::{QuotedPacket, tcp_reset};
+use overlay_wire::mesh::{MeshSide, PROXY_PORT};
 use overlay_wire::packet::{Headers, Transport, protocol};
-use overlay_wire::rewrite::{Ends, Sums};
-use overlay_wire::service::Over;
+use overlay_wire::rewrite::{AddressRewrite, ChecksumState};
+use overlay_wire::service::OverLimitAction;
 
 use super::super::NatContext;
 use super::super::flows::{NatFlow, NatKey, NatPhase};
@@ -56,16 +56,16 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         let is_from_proxy = context.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
         let Some(tcp) = headers.tcp().filter(|_| is_from_proxy) else {
             return ForwardOutcome::Dropped(DropReason::NoTicket);
         };
-        match (Side::of(headers.dst), tcp.src_port == PROXY_PORT) {
-            (Some(Side::Client), false) => self.translate(context, headers, packet, sums, now),
-            (Some(Side::Server), true) => {
+        match (MeshSide::of(headers.dst), tcp.src_port == PROXY_PORT) {
+            (Some(MeshSide::Client), false) => self.translate(context, headers, packet, sums, now),
+            (Some(MeshSide::Server), true) => {
                 self.inward_reply(headers, packet, sums, now).unwrap_or(ForwardOutcome::Refused(DropReason::NoTicket))
             }
             _ => ForwardOutcome::Direct,
@@ -78,21 +78,21 @@ impl NatTranslator {
         context: NatContext<'_>,
         key: &NatKey,
         now: FlowTime,
-    ) -> Result<Ends, DropReason> {
+    ) -> Result<AddressRewrite, DropReason> {
         let (ticket, mesh) = self.ticket(key.dst.ip()).zip(context.services.mesh()).ok_or(DropReason::NoTicket)?;
         let client = ticket.client;
-        let instance = match Side::of(ticket.address) {
-            Some(Side::Server) => Some(&ticket.called),
+        let instance = match MeshSide::of(ticket.address) {
+            Some(MeshSide::Server) => Some(&ticket.called),
             _ => mesh.entrances.get(&ticket.called).and_then(|it| it.targets.get(&key.dst.port())),
         };
         let instance = *instance.filter(|it| it.is_ipv4() == client.is_ipv4()).ok_or(DropReason::NoTicket)?;
-        if Side::of(ticket.address) == Some(Side::Server) {
+        if MeshSide::of(ticket.address) == Some(MeshSide::Server) {
             opening::check_admitted(context, client, instance)?;
         }
         let bridged = mesh.bridged.iter().copied().find(|block| block.contains(instance.ip()));
         let source = context.sibling_towards(protocol::TCP, SocketAddr::new(client, 0), instance).unwrap_or(client);
         let is_hidden = context.hides_from(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
-            || Side::of(ticket.address) == Some(Side::Server) && mesh.host_addresses.contains(&client);
+            || MeshSide::of(ticket.address) == Some(MeshSide::Server) && mesh.host_addresses.contains(&client);
         let shown = if is_hidden { context.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
         let mask = opening::free_port(&self.flows, context, key, instance, shown, now)?;
         self.add_leg(context, NatFlow::unlisted(key, instance, mask, now.at), MeshLeg::FromProxy(client), now)
@@ -108,14 +108,14 @@ impl NatTranslator {
         frontend: &Frontend,
         key: &NatKey,
         now: FlowTime,
-    ) -> Option<Result<Ends, ForwardOutcome>> {
+    ) -> Option<Result<AddressRewrite, ForwardOutcome>> {
         let mesh = opening::mesh_for(context, frontend, key)?;
         let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
             return Some(Err(if mesh.is_starting { ForwardOutcome::Dropped } else { ForwardOutcome::Refused }(
                 DropReason::MeshDown,
             )));
         };
-        let Some(ticket) = self.issue(Side::Client, key) else {
+        let Some(ticket) = self.issue(MeshSide::Client, key) else {
             return Some(Err(ForwardOutcome::Dropped(DropReason::ServiceFlowsFull)));
         };
         let has_instance = frontend.awaits_backend || frontend.backends().iter().any(|it| it.share() > 0);
@@ -128,7 +128,7 @@ impl NatTranslator {
             self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now)
         });
         Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
-            (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => {
+            (DropReason::ServiceLimit, OverLimitAction::Drop) | (DropReason::ServiceFlowsFull, _) => {
                 ForwardOutcome::Dropped(reason)
             }
             _ => ForwardOutcome::Refused(reason),
@@ -157,7 +157,7 @@ impl NatTranslator {
         let proxy = context.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
         let frontend = context.services.find_for(key.src.ip(), key.dst, key.protocol);
         let switched = || {
-            let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(Side::Client, &key)?);
+            let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(MeshSide::Client, &key)?);
             ticket.note_admitted(context.tables.revision, now.ms);
             let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
             flow.is_unsent = true;
@@ -177,11 +177,11 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> BackwardOutcome {
         let has_flows = self.flows.tickets.has_servers();
-        let side = Side::of(headers.dst);
+        let side = MeshSide::of(headers.dst);
         if !has_flows && side.is_none() && !context.tables.policy.has_request_rules() {
             return BackwardOutcome::Direct;
         }
@@ -189,7 +189,9 @@ impl NatTranslator {
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.inward_error(headers, packet, now_ms);
         }
-        let Some(tcp) = headers.tcp().filter(|_| side != Some(Side::Client)) else { return BackwardOutcome::Direct };
+        let Some(tcp) = headers.tcp().filter(|_| side != Some(MeshSide::Client)) else {
+            return BackwardOutcome::Direct;
+        };
         let key = key_of(headers, (tcp.src_port, tcp.dst_port));
         let found = if has_flows { self.inward_flow(context, headers, &key, now_ms) } else { None };
         let ends = match found {
@@ -213,7 +215,7 @@ impl NatTranslator {
         headers: &Headers,
         key: &NatKey,
         now_ms: u64,
-    ) -> Option<Result<Ends, BackwardOutcome>> {
+    ) -> Option<Result<AddressRewrite, BackwardOutcome>> {
         let mut shard = self.flows.shard(key.src);
         let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
         let is_orphaned = matches!(flow.leg, MeshLeg::ToProxy(_)) && !has_proxy(context.services, flow);
@@ -240,7 +242,7 @@ impl NatTranslator {
         headers: &Headers,
         key: &NatKey,
         now: FlowTime,
-    ) -> Result<Ends, BackwardOutcome> {
+    ) -> Result<AddressRewrite, BackwardOutcome> {
         let (tables, tuple) = (context.tables, tuple_of(key));
         // Rules are about the real client, also where the service address stands in for it.
         let real = self.hidden_client(context, key, now.ms).map(|src| FlowTuple { src, ..tuple });
@@ -272,7 +274,7 @@ impl NatTranslator {
             )));
         };
         let opened = self
-            .issue(Side::Server, &NatKey { src: (real.src, 0).into(), ..*key })
+            .issue(MeshSide::Server, &NatKey { src: (real.src, 0).into(), ..*key })
             .ok_or(DropReason::ServiceFlowsFull)
             .and_then(|ticket| {
                 let mut flow = self.leg_to(context, key, (proxy, &ticket), now)?;
@@ -321,7 +323,7 @@ impl NatTranslator {
         &self,
         headers: &Headers,
         packet: &mut [u8],
-        sums: Sums,
+        sums: ChecksumState,
         now: Instant,
     ) -> Option<ForwardOutcome> {
         let ((now_ms, now), tcp) = (self.both(now), headers.tcp()?);
@@ -335,14 +337,14 @@ impl NatTranslator {
         if matches!(flow.leg, MeshLeg::FromProxy(_)) {
             flow.touch(now_ms);
         }
-        let ends = Ends { src: Some(flow.vip), dst: Some(flow.client) };
+        let ends = AddressRewrite { src: Some(flow.vip), dst: Some(flow.client) };
         drop(shard);
         Some(self.change(headers, packet, &ends, sums, now_ms))
     }
 
     /// Passes an ICMP error about such a reply to the proxy, which has sent it in the instance's name.
     pub(super) fn inward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> BackwardOutcome {
-        let quote = Quote::parse(packet, headers).filter(|quote| quote.protocol == protocol::TCP);
+        let quote = QuotedPacket::parse(packet, headers).filter(|quote| quote.protocol == protocol::TCP);
         let is_inward = quote.as_ref().and_then(quoted_ends).is_some_and(|(src, dst)| {
             let key = NatKey { protocol: protocol::TCP, src: dst, dst: src };
             self.flows.shard(dst).find(&key, now_ms).is_some_and(|(_, flow)| flow.is_inward() && flow.client == dst)
@@ -351,7 +353,7 @@ impl NatTranslator {
         if is_translated { BackwardOutcome::Translated } else { BackwardOutcome::Direct }
     }
 
-    fn issue(&self, side: Side, key: &NatKey) -> Option<Arc<MeshTicket>> {
+    fn issue(&self, side: MeshSide, key: &NatKey) -> Option<Arc<MeshTicket>> {
         let pair = (key.src.ip(), key.dst);
         self.flows.tickets.issue(side, pair, self.flows.secret_hash_of(pair))
     }
@@ -374,7 +376,7 @@ impl NatTranslator {
         mut flow: NatFlow,
         leg: MeshLeg,
         now: FlowTime,
-    ) -> Result<Ends, DropReason> {
+    ) -> Result<AddressRewrite, DropReason> {
         (flow.leg, flow.revision, flow.asked) = (leg, context.services.revision, context.tables.revision);
         let ends = forward_ends(&flow);
         self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)

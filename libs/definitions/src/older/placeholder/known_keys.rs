@@ -5,7 +5,7 @@ use overlay_routes::backend_url::is_url;
 use overlay_routes::closed::{items, rules, targets_under};
 use overlay_routes::names::is_host_name;
 use overlay_routes::site::KeyTable;
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use serde_json::Value;
 
 use crate::older::keys::{NORMALISE_PATHS, remove_keys_of_0_5};
@@ -89,8 +89,8 @@ pub(super) fn reduce_proxy(table: &mut KeyTable) {
 }
 
 /// Returns the first key of a site that 0.3.0 refuses, for its name or its value.
-pub(super) fn first_newer(subject: Subject, name: &str, site: &KeyTable) -> Option<String> {
-    let is_wildcard = subject == Subject::Site && name.starts_with('*');
+pub(super) fn first_newer(subject: SitesEntryKind, name: &str, site: &KeyTable) -> Option<String> {
+    let is_wildcard = subject == SitesEntryKind::Site && name.starts_with('*');
     if is_wildcard && site.get("certificate").is_some_and(|source| source == "acme") {
         return Some("certificate".to_owned());
     }

@@ -22,16 +22,16 @@ fn only_keys_and_values_that_came_later_are_newer() {
         (json!({ "redirect": { "path": "/#/" } }), Some("redirect")),
         (json!({ "certificate": "acme" }), Some("certificate")),
     ] {
-        assert_eq!(newer_key(Subject::Site, "*.a.test", &keys.to_string()).as_deref(), expected, "{keys}");
+        assert_eq!(newer_key(SitesEntryKind::Site, "*.a.test", &keys.to_string()).as_deref(), expected, "{keys}");
     }
 }
 
 #[test]
 fn closed_stand_in_admits_nobody_and_keeps_its_services() {
     let text = r#"{"hosts":"h2","min_tls":"1.3","rule":[{"path":"/api","to":"api"}],"to":"web"}"#;
-    let placeholder = for_older(Subject::Site, "a.test", text).unwrap();
-    assert_eq!(newer_key(Subject::Site, "a.test", &placeholder), None);
-    assert_eq!(original(Subject::Site, &placeholder), Some(text));
+    let placeholder = for_older(SitesEntryKind::Site, "a.test", text).unwrap();
+    assert_eq!(newer_key(SitesEntryKind::Site, "a.test", &placeholder), None);
+    assert_eq!(original(SitesEntryKind::Site, &placeholder), Some(text));
     assert!(is_closed(&placeholder) && !is_closed(text));
 
     let defined = Site::parse("a.test", &placeholder).unwrap();
@@ -51,8 +51,8 @@ fn closed_stand_in_admits_nobody_and_keeps_its_services() {
 #[test]
 fn keys_that_guard_nothing_are_left_out() {
     for (subject, text, expected) in [
-        (Subject::Site, r#"{"normalise_paths":true,"to":"a"}"#, r#"{"rule":[],"to":"a"}"#),
-        (Subject::Proxy, r#"{"hosts":["h1"],"keep_forwarded":true}"#, r#"{"hosts":["h1"]}"#),
+        (SitesEntryKind::Site, r#"{"normalise_paths":true,"to":"a"}"#, r#"{"rule":[],"to":"a"}"#),
+        (SitesEntryKind::Proxy, r#"{"hosts":["h1"],"keep_forwarded":true}"#, r#"{"hosts":["h1"]}"#),
     ] {
         let placeholder = for_older(subject, "a", text).unwrap();
         assert_eq!(site::text(site::table(&placeholder).unwrap()), expected);

@@ -8,9 +8,9 @@ use overlay_dataplane::OpenPort;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_services::catalogue::CatalogueService;
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Public, TrafficPolicy};
-use overlay_wire::service::{Definition, ServicePort};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::edge::{EdgeDefinition, PublicAddresses, TrafficPolicy};
+use overlay_wire::service::{ServiceDefinition, ServicePort};
 
 use super::{ClusterHost, ClusterModel};
 use crate::exposure::ranges::everywhere;
@@ -39,7 +39,7 @@ pub(super) fn collect(cluster: &ClusterModel<'_>) -> Vec<HostedPort> {
     }
 
     let (store, now_ms) = (cluster.state.definitions, cluster.context.now_ms);
-    for key in store.of_kind(Kind::PUBLIC_ADDRESS).map(|entry| entry.key()) {
+    for key in store.of_kind(DefinitionKind::PUBLIC_ADDRESS).map(|entry| entry.key()) {
         if let Some(EdgeDefinition::Public(public)) = EdgeDefinition::in_force(store, key, now_ms) {
             ports.extend(public_ports(cluster, &key.name, &public));
         }
@@ -70,7 +70,7 @@ fn published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort {
     }
 }
 
-fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &Public) -> Vec<HostedPort> {
+fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses) -> Vec<HostedPort> {
     let service = service_in(cluster, name);
     let mut ports = Vec::new();
 
@@ -107,7 +107,7 @@ fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
     let known = cluster.context.host.catalogue.services.get(name).map(|service| CatalogueService::clone(service));
     let mut service = known.unwrap_or_else(|| CatalogueService {
         name: name.into(),
-        definition: Definition::default(),
+        definition: ServiceDefinition::default(),
         author: None,
         rivals: Vec::new(),
         vips: Vec::new(),
@@ -115,9 +115,9 @@ fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
         members: Vec::new(),
     });
 
-    let key = Key::new(Kind::SERVICE, name);
-    let stored = Definition::in_force(cluster.state.definitions, &key, cluster.context.now_ms);
-    let has_defined_ports = Definition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
+    let key = DefinitionId::new(DefinitionKind::SERVICE, name);
+    let stored = ServiceDefinition::in_force(cluster.state.definitions, &key, cluster.context.now_ms);
+    let has_defined_ports = ServiceDefinition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
         .is_some_and(|definition| !definition.ports.is_empty());
     match stored.filter(|definition| !definition.ports.is_empty()) {
         Some(definition) => (service.ports, service.definition) = (definition.ports.clone(), definition),

@@ -13,7 +13,7 @@ use overlay_routing::fib::Fib;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol::{TCP, UDP};
-use overlay_wire::policy::{Action, Selector};
+use overlay_wire::policy::{FilterAction, Selector};
 use parking_lot::Mutex;
 
 use super::{ExposureSurvey, SampleFlow, SampleVerdict, SurveyDetail};
@@ -419,8 +419,10 @@ impl ExposureSurvey<'_> {
             let judge = |state: &ClusterModel<'_>, flow| state.judge_with(&filter, flow);
             let mut found = if may_ask(&name) { self.access(from, to, cuts.clone(), judge) } else { Vec::new() };
             // What a default allows is in the row of the whole outside.
-            found.retain(|(access, ..)| rule.action != Action::Allow || matches!(access.by, Some(DecidedBy::Rule(_))));
-            if !found.is_empty() || rule.action != Action::Allow {
+            found.retain(|(access, ..)| {
+                rule.action != FilterAction::Allow || matches!(access.by, Some(DecidedBy::Rule(_)))
+            });
+            if !found.is_empty() || rule.action != FilterAction::Allow {
                 let flow = SampleFlow { from, to, protocol: TCP, port: 1 };
                 entry_points.extend(self.entry_points_or_refusal(
                     &format!("domain:{pattern}"),

@@ -7,7 +7,7 @@ use overlay_control::api::{EntryPoint, EntryPointKind, Openness, ProxyHost, Prox
 use overlay_dataplane::DecidedBy;
 use overlay_routes::proxy::ProxyDefinition;
 use overlay_routes::{Rule, guards};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::packet::protocol::TCP;
 use overlay_wire::policy::DefaultPolicy;
 
@@ -330,7 +330,10 @@ impl ExposureSurvey<'_> {
 fn listeners(cluster: &ClusterModel<'_>) -> Vec<(EntryPoint, bool)> {
     let mut entry_points = Vec::new();
     for proxy in &cluster.state.plan.list.proxies {
-        let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.context.now_ms);
+        let text = cluster
+            .state
+            .definitions
+            .text(&DefinitionId::new(DefinitionKind::PROXY, &proxy.name), cluster.context.now_ms);
         let ports = text.and_then(|text| ProxyDefinition::parse(text).ok()).map_or(PUBLIC_PORTS, |it| it.ports);
         let entry_point = |name, hosts, key: &str| EntryPoint {
             kind: EntryPointKind::Listener,

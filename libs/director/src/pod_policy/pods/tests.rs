@@ -2,7 +2,9 @@
 
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::pod_name_label;
-use overlay_wire::kubernetes::policy::{LabelSelector, Namespaces, PodSet, Policy, PolicyTables, Tier};
+use overlay_wire::kubernetes::policy::{
+    KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyTables, PolicyTier,
+};
 
 use super::*;
 
@@ -37,9 +39,15 @@ fn tables(pods: &[(&str, &str, &str)]) -> PolicyTables {
 }
 
 fn with_policy(mut tables: PolicyTables) -> PolicyTables {
-    let subject = PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector::default() };
-    let policy =
-        Policy { tier: Tier::Namespace, subject, egress: None, ingress: Some(Vec::new()), audit: false, http: None };
+    let subject = PodSet { namespaces: NamespaceSelector::Named("shop".to_owned()), pods: LabelSelector::default() };
+    let policy = KubernetesPolicy {
+        tier: PolicyTier::Namespace,
+        subject,
+        egress: None,
+        ingress: Some(Vec::new()),
+        audit: false,
+        http: None,
+    };
     tables.policies.insert("shop/closed".to_owned(), Arc::new(policy));
     tables
 }

@@ -3,13 +3,13 @@
 use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_services::catalogue::{HostPresence, HostPublication};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content};
+use overlay_wire::definition::{Content, VersionAuthor};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 
 use super::*;
 use overlay_definitions::stored::configured_text;
 
-type Texts = BTreeMap<Key, Option<String>>;
+type Texts = BTreeMap<DefinitionId, Option<String>>;
 
 const CHOSEN: &str = r#"{"vip":["10.96.0.9"]}"#;
 
@@ -35,8 +35,8 @@ impl Cluster {
     }
 
     fn catalogue(&self) -> Catalogue {
-        let versions = self.store.of_kind(Kind::SERVICE).map(|entry| {
-            let definition = Definition::in_force(&self.store, entry.key(), self.now_ms);
+        let versions = self.store.of_kind(DefinitionKind::SERVICE).map(|entry| {
+            let definition = ServiceDefinition::in_force(&self.store, entry.key(), self.now_ms);
             (entry.key().name.clone(), TimedDefinition { at_ms: entry.version().at_ms, definition })
         });
         let report = HostPublication {
@@ -78,14 +78,17 @@ impl Cluster {
         review.edits.len()
     }
 
-    fn insert(&mut self, key: Key, content: Content) {
-        let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };
+    fn insert(&mut self, key: DefinitionId, content: Content) {
+        let author = VersionAuthor { host: HostId([1; 16]), name: "h1".to_owned() };
         self.store.import([ImportedVersion { key, rank: self.now_ms, content, author }], self.now_ms);
     }
 }
 
 fn texts(services: &[(&str, &str)]) -> Texts {
-    services.iter().map(|(name, text)| (Key::new(Kind::SERVICE, *name), Some((*text).to_owned()))).collect()
+    services
+        .iter()
+        .map(|(name, text)| (DefinitionId::new(DefinitionKind::SERVICE, *name), Some((*text).to_owned())))
+        .collect()
 }
 
 #[test]
@@ -133,12 +136,12 @@ fn file_with_several_mistakes_has_each_named() {
 #[test]
 fn configured_service_is_not_exported_and_is_read_only_on_its_host() {
     let mut cluster = Cluster::empty();
-    let key = Key::new(Kind::SERVICE, "web");
-    cluster.insert(key.clone(), Content { text: Some(configured_text(&Definition::default())), trial: None });
+    let key = DefinitionId::new(DefinitionKind::SERVICE, "web");
+    cluster.insert(key.clone(), Content { text: Some(configured_text(&ServiceDefinition::default())), trial: None });
     assert!(cluster.export().is_empty());
     assert_eq!(cluster.review(texts(&[("web", CHOSEN)]), ChangeSource::Command).faults, []);
 
-    cluster.config.definitions.insert("web".to_owned(), Definition::default());
+    cluster.config.definitions.insert("web".to_owned(), ServiceDefinition::default());
     assert_eq!(cluster.apply(texts(&[("web", "{}")]), ChangeSource::Command), 0);
     for changes in [texts(&[("web", CHOSEN)]), Texts::from([(key, None)])] {
         assert_eq!(cluster.review(changes, ChangeSource::Command).faults[0].error.code, Code::ReadOnly.name());

@@ -4,7 +4,7 @@ use overlay_control::api::ChangeSource;
 
 use super::*;
 
-fn definition(subject: Subject, name: &str, text: &str) -> SiteDefinition {
+fn definition(subject: SitesEntryKind, name: &str, text: &str) -> SiteDefinition {
     SiteDefinition { subject, name: name.to_owned(), text: Some(text.to_owned()) }
 }
 
@@ -16,9 +16,9 @@ fn file_of(definitions: Vec<SiteDefinition>) -> ChangeSet {
 fn file_is_stored_as_it_is_with_notes_and_changes_nothing_the_second_time() {
     let mut cluster = Cluster { instances: vec![("h2", "shop", None)], ..Cluster::default() };
     let definitions = vec![
-        definition(Subject::Proxy, "a", r#"{"hosts":["h1","h9"]}"#),
-        definition(Subject::Proxy, "b", r#"{"hosts":["h1"]}"#),
-        definition(Subject::Site, "shop.test", r#"{"normalise_paths":false,"to":"shop"}"#),
+        definition(SitesEntryKind::Proxy, "a", r#"{"hosts":["h1","h9"]}"#),
+        definition(SitesEntryKind::Proxy, "b", r#"{"hosts":["h1"]}"#),
+        definition(SitesEntryKind::Site, "shop.test", r#"{"normalise_paths":false,"to":"shop"}"#),
     ];
 
     let review = cluster.review(file_of(definitions.clone()));
@@ -34,8 +34,8 @@ fn file_is_stored_as_it_is_with_notes_and_changes_nothing_the_second_time() {
 #[test]
 fn several_mistakes_are_all_named() {
     let definitions = vec![
-        definition(Subject::Site, "a.test", r#"{"to":"shop","hosts":["h8","h9"]}"#),
-        definition(Subject::Site, "b.test", r#"{"to":1}"#),
+        definition(SitesEntryKind::Site, "a.test", r#"{"to":"shop","hosts":["h8","h9"]}"#),
+        definition(SitesEntryKind::Site, "b.test", r#"{"to":1}"#),
     ];
 
     let review = Cluster::new().review(change_set(definitions, None).unwrap());
@@ -45,8 +45,8 @@ fn several_mistakes_are_all_named() {
 
 #[test]
 fn host_moves_to_another_proxy_in_one_proposal() {
-    let removal = SiteDefinition { subject: Subject::Proxy, name: "edge".to_owned(), text: None };
-    let definitions = vec![removal, definition(Subject::Proxy, "other", r#"{"hosts":["h1"]}"#)];
+    let removal = SiteDefinition { subject: SitesEntryKind::Proxy, name: "edge".to_owned(), text: None };
+    let definitions = vec![removal, definition(SitesEntryKind::Proxy, "other", r#"{"hosts":["h1"]}"#)];
 
     assert_eq!(Cluster::new().review(change_set(definitions, None).unwrap()).faults, []);
 }
@@ -57,7 +57,7 @@ fn too_many_or_too_large_definitions_are_refused() {
     for (count, text, expected_text) in
         [(16_384, r#"{"to":"a"}"#, "at most 16,384"), (4000, &large, "can store at most")]
     {
-        let sites = (0..count).map(|number| definition(Subject::Site, &format!("s{number}.test"), text));
+        let sites = (0..count).map(|number| definition(SitesEntryKind::Site, &format!("s{number}.test"), text));
 
         let faults = Cluster::new().review(file_of(sites.collect())).faults;
         assert!(faults[0].error.why.contains(expected_text), "{:?}", faults[0]);

@@ -15,7 +15,7 @@ impl Cluster {
         Site::parse(name, &sites.iter().find(|site| site.name == name).unwrap().text).unwrap()
     }
 
-    pub(super) fn notes(&mut self, subject: Subject, name: &str, text: &str) -> String {
+    pub(super) fn notes(&mut self, subject: SitesEntryKind, name: &str, text: &str) -> String {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
         let notes = self.review(change_set(vec![change], None).unwrap()).notes.concat();
         self.write(subject, name, text, None).unwrap();
@@ -27,15 +27,17 @@ impl Cluster {
 fn settings_of_a_proxy_hold_for_labels_and_urls_unless_a_site_declines() {
     let mut cluster = Cluster { instances: vec![("h1", "web", Some("a.test"))], ..Cluster::new() };
     let guarded = r#"{"hosts":["h1"],"settings":"lan"}"#;
-    assert!(cluster.write(Subject::Proxy, "edge", guarded, None).unwrap_err().why.contains("there is no set lan"));
+    assert!(
+        cluster.write(SitesEntryKind::Proxy, "edge", guarded, None).unwrap_err().why.contains("there is no set lan")
+    );
 
     for (subject, name, text) in [
-        (Subject::Settings, "lan", LAN),
-        (Subject::Delegation, "*.test", r#"{"hosts":"all"}"#),
-        (Subject::Site, "nas.test", NAS),
-        (Subject::Site, "open.test", r#"{"to":"web","inherit":false}"#),
-        (Subject::Site, "in.site.overlay.internal", r#"{"to":"web"}"#),
-        (Subject::Proxy, "edge", guarded),
+        (SitesEntryKind::Settings, "lan", LAN),
+        (SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all"}"#),
+        (SitesEntryKind::Site, "nas.test", NAS),
+        (SitesEntryKind::Site, "open.test", r#"{"to":"web","inherit":false}"#),
+        (SitesEntryKind::Site, "in.site.overlay.internal", r#"{"to":"web"}"#),
+        (SitesEntryKind::Proxy, "edge", guarded),
     ] {
         cluster.write(subject, name, text, None).unwrap();
     }
@@ -46,25 +48,27 @@ fn settings_of_a_proxy_hold_for_labels_and_urls_unless_a_site_declines() {
     assert!(cluster.compiled("in.site.overlay.internal").settings.private, "`sources` would open it");
     assert_eq!(cluster.plan().warnings, []);
 
-    let competitor = cluster.write(Subject::Site, "nas.test", r#"{"to":"web","sources":"10.0.0.0/8"}"#, None);
+    let competitor = cluster.write(SitesEntryKind::Site, "nas.test", r#"{"to":"web","sources":"10.0.0.0/8"}"#, None);
     assert!(competitor.unwrap_err().why.contains("that conflict"));
-    assert!(cluster.notes(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#).contains("no longer get the set lan"));
+    assert!(cluster.notes(SitesEntryKind::Proxy, "edge", r#"{"hosts":["h1"]}"#).contains("no longer get the set lan"));
 }
 
 #[test]
 fn site_that_lacks_a_guard_of_its_delegation_is_named_in_either_order() {
-    let mut steps =
-        [(Subject::Site, "nas.test", NAS), (Subject::Delegation, "*.test", r#"{"hosts":"all","settings":"lan"}"#)];
+    let mut steps = [
+        (SitesEntryKind::Site, "nas.test", NAS),
+        (SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all","settings":"lan"}"#),
+    ];
     for _ in 0..2 {
         let mut cluster = Cluster::new();
-        cluster.write(Subject::Settings, "lan", LAN, None).unwrap();
+        cluster.write(SitesEntryKind::Settings, "lan", LAN, None).unwrap();
 
         let notes = steps.map(|(subject, name, text)| cluster.notes(subject, name, text));
         assert!(notes[1].contains("nas.test lacks guards of the delegation *.test: `sources`"), "{notes:?}");
         assert_eq!(cluster.plan().warnings[0].code, "SITE_LACKS_GUARD");
 
         for keys in [r#""settings":"lan""#, r#""private":true"#, r#""inherit":false"#] {
-            cluster.write(Subject::Site, "nas.test", &format!(r#"{{"to":"web",{keys}}}"#), None).unwrap();
+            cluster.write(SitesEntryKind::Site, "nas.test", &format!(r#"{{"to":"web",{keys}}}"#), None).unwrap();
             assert_eq!(cluster.plan().warnings, [], "{keys}");
         }
         steps.reverse();
@@ -75,10 +79,10 @@ fn site_that_lacks_a_guard_of_its_delegation_is_named_in_either_order() {
 fn private_names_get_into_the_dns_and_hide_no_public_site() {
     let mut cluster = Cluster::new();
     cluster.instances = vec![("h1", "web", Some("a.test")), ("h2", "web", Some("host=a.test private=true"))];
-    cluster.write(Subject::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
-    cluster.write(Subject::Site, "*.lab.test", r#"{"to":"web","private":true}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "*.lab.test", r#"{"to":"web","private":true}"#, None).unwrap();
     for name in ["www.lab.test", "www.test"] {
-        cluster.write(Subject::Site, name, NAS, None).unwrap();
+        cluster.write(SitesEntryKind::Site, name, NAS, None).unwrap();
     }
 
     assert!(cluster.compiled("a.test").settings.private);
@@ -97,36 +101,43 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
         cluster.plan().notes_on(&proposal).concat() + &cluster.notes(subject, name, text)
     };
 
-    assert!(!notes(Subject::Site, "example.net", r#"{"to":"web","visitors":"devices"}"#).contains("public logs"));
+    assert!(
+        !notes(SitesEntryKind::Site, "example.net", r#"{"to":"web","visitors":"devices"}"#).contains("public logs")
+    );
     for (subject, name, text, expected_text) in [
         (
-            Subject::Proxy,
+            SitesEntryKind::Proxy,
             "edge",
             r#"{"hosts":["h1"],"acme":{"challenge":"dns-01"}}"#,
             "the name example.net into public logs",
         ),
         (
-            Subject::Site,
+            SitesEntryKind::Site,
             "a.payroll.example.com",
             r#"{"to":"web","private":true}"#,
             "the name *.payroll.example.com into",
         ),
         (
-            Subject::Delegation,
+            SitesEntryKind::Delegation,
             "*.in.example.com",
             r#"{"hosts":"all","visitors":"devices"}"#,
             "the name *.in.example.com into",
         ),
-        (Subject::Site, "a.test", r#"{"to":"web","private":true,"sources":"192.168.1.0/24"}"#, "get 404"),
-        (Subject::Site, "a.test", r#"{"to":"http://192.0.2.7","private":true}"#, "only if the policy lets it call"),
+        (SitesEntryKind::Site, "a.test", r#"{"to":"web","private":true,"sources":"192.168.1.0/24"}"#, "get 404"),
         (
-            Subject::Site,
+            SitesEntryKind::Site,
+            "a.test",
+            r#"{"to":"http://192.0.2.7","private":true}"#,
+            "only if the policy lets it call",
+        ),
+        (
+            SitesEntryKind::Site,
             "a.test",
             r#"{"to":"web","visitors":"device:typo"}"#,
             "device:typo, which the cluster does not have",
         ),
         (
-            Subject::Proxy,
+            SitesEntryKind::Proxy,
             "edge",
             r#"{"hosts":["h1"],"local_domains":["home","com"]}"#,
             "warning: com is a public domain",
@@ -137,7 +148,7 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
     }
 
     let change = SiteDefinition {
-        subject: Subject::Site,
+        subject: SitesEntryKind::Site,
         name: "a.test".into(),
         text: Some(r#"{"to":"web","private":true,"visitors":"device:typo"}"#.into()),
     };

@@ -17,9 +17,9 @@ const PATHS: [&str; 3] = ["/", "/api", "/admin"];
 
 fn delegated(text: &str) -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.write(Subject::Settings, "login", LOGIN, None).unwrap();
-    cluster.write(Subject::Settings, "lan", r#"{"sources":"192.168.0.0/16"}"#, None).unwrap();
-    cluster.write(Subject::Delegation, "*.test", text, None).unwrap();
+    cluster.write(SitesEntryKind::Settings, "login", LOGIN, None).unwrap();
+    cluster.write(SitesEntryKind::Settings, "lan", r#"{"sources":"192.168.0.0/16"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.test", text, None).unwrap();
     cluster
 }
 
@@ -92,7 +92,7 @@ fn privacy_outlasts_its_container_until_that_drops_it_or_it_is_forgotten() {
 #[test]
 fn defined_site_gets_the_privacy_of_its_own_container_and_of_no_stranger() {
     let mut cluster = delegated(r#"{"hosts":"all"}"#);
-    cluster.write(Subject::Site, "a.apps.test", r#"{"to":"wiki"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "a.apps.test", r#"{"to":"wiki"}"#, None).unwrap();
     cluster.run(&[("h1", "other", WIKI.2), ("h3", "wiki", WIKI.2)]);
     assert_eq!(cluster.outcome("/"), Outcome::Passes);
     cluster.run(&[WIKI]);
@@ -162,7 +162,7 @@ proptest! {
         let mut cluster = delegated(if has_login { r#"{"hosts":"all","settings":"login"}"# } else { r#"{"hosts":"all"}"# });
         // With a guarded delegation, it is the definition of a site that opens the name, and the command says so.
         if has_login {
-            cluster.write(Subject::Site, "*", r#"{"to":"wiki"}"#, None).unwrap();
+            cluster.write(SitesEntryKind::Site, "*", r#"{"to":"wiki"}"#, None).unwrap();
         }
         cluster.run(&all[..3]);
         let refused = Vec::from_iter(PATHS.into_iter().filter(|path| cluster.outcome(path) == Outcome::Refused));
@@ -176,7 +176,7 @@ proptest! {
                 Step::LoseHost => cluster.instances.retain(|(host, ..)| *host != "h1"),
                 Step::Restart => cluster.restart(),
                 Step::Define(_) if has_login => {}
-                Step::Define(name) => cluster.write(Subject::Site, name, r#"{"to":"wiki","compress":true}"#, None).unwrap(),
+                Step::Define(name) => cluster.write(SitesEntryKind::Site, name, r#"{"to":"wiki","compress":true}"#, None).unwrap(),
             }
             for path in &refused {
                 prop_assert_ne!(cluster.outcome(path), Outcome::Passes, "{} after {:?}", path, step);

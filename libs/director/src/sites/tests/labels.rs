@@ -14,7 +14,7 @@ const LOGIN: &str = r#"{"forward_auth":{"to":"auth","path":"/"}}"#;
 
 fn delegated(text: &str) -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.write(Subject::Delegation, "*.test", text, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.test", text, None).unwrap();
     cluster
 }
 
@@ -29,7 +29,7 @@ impl Cluster {
         Vec::from_iter(hosts).join(", ")
     }
 
-    fn notes_of(&self, subject: Subject, name: &str, text: Option<&str>) -> String {
+    fn notes_of(&self, subject: SitesEntryKind, name: &str, text: Option<&str>) -> String {
         let change = SiteDefinition { subject, name: name.into(), text: text.map(Into::into) };
         self.review(change_set(vec![change], None).unwrap()).notes.join("; ")
     }
@@ -79,7 +79,7 @@ fn delegation_consents_for_all_but_a_path_stays_with_its_first_service() {
     cluster.with(&all[..2]);
     assert_eq!(cluster.with(&all), "api h2, web h1");
 
-    cluster.write(Subject::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
     assert_eq!(cluster.with(&all), "web h1");
 }
 
@@ -96,7 +96,7 @@ fn login_of_one_instance_holds_for_all_and_trusts_only_the_hosts_of_its_set() {
     assert_eq!(cluster.with(&rollout), "");
     assert_eq!(cluster.codes(), ["SITE_CLOSED"]);
 
-    cluster.write(Subject::Settings, "login", LOGIN, Some(30_000)).unwrap();
+    cluster.write(SitesEntryKind::Settings, "login", LOGIN, Some(30_000)).unwrap();
     let all = [rollout, [("h1", "auth", None), ("h2", "auth", None)]].concat();
     assert_eq!(cluster.with(&all), "auth h1, web h2 h3");
     assert!(cluster.plan().problems[0].next.contains("site settings set login --hosts h1,h2"));
@@ -108,7 +108,7 @@ fn login_of_one_instance_holds_for_all_and_trusts_only_the_hosts_of_its_set() {
 #[test]
 fn claimant_cannot_pose_as_the_login_service() {
     let mut cluster = delegated(r#"{"hosts":"all"}"#);
-    cluster.write(Subject::Settings, "login", LOGIN, None).unwrap();
+    cluster.write(SitesEntryKind::Settings, "login", LOGIN, None).unwrap();
     assert_eq!(cluster.with(&[("h2", "auth", Some("host=a.test settings=login"))]), "auth");
 }
 
@@ -122,15 +122,17 @@ fn login_service_of_a_delegation_needs_no_claim() {
 fn defined_site_names_a_set_and_commands_warn_when_it_is_lost() {
     let mut cluster = Cluster::new();
     let site = r#"{"to":"nas","settings":"login"}"#;
-    assert!(cluster.write(Subject::Site, "a.test", site, None).unwrap_err().why.starts_with("settings: "));
+    assert!(cluster.write(SitesEntryKind::Site, "a.test", site, None).unwrap_err().why.starts_with("settings: "));
 
-    cluster.write(Subject::Settings, "login", LOGIN, None).unwrap();
-    cluster.write(Subject::Site, "a.test", site, None).unwrap();
+    cluster.write(SitesEntryKind::Settings, "login", LOGIN, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "a.test", site, None).unwrap();
     assert_eq!(cluster.with(&[("h1", "nas", None), ("h1", "auth", None)]), "auth h1, nas h1");
 
-    assert!(cluster.notes_of(Subject::Site, "a.test", Some(r#"{"to":"nas"}"#)).contains("`forward_auth`"));
-    assert!(cluster.notes_of(Subject::Settings, "login", Some(r#"{"compress":true}"#)).contains("`forward_auth`"));
-    assert!(cluster.notes_of(Subject::Settings, "login", None).contains("refuse"));
+    assert!(cluster.notes_of(SitesEntryKind::Site, "a.test", Some(r#"{"to":"nas"}"#)).contains("`forward_auth`"));
+    assert!(
+        cluster.notes_of(SitesEntryKind::Settings, "login", Some(r#"{"compress":true}"#)).contains("`forward_auth`")
+    );
+    assert!(cluster.notes_of(SitesEntryKind::Settings, "login", None).contains("refuse"));
 }
 
 #[test]
@@ -152,11 +154,11 @@ fn guard_of_another_proxy_draws_a_warning_until_the_whole_site_has_one() {
 fn change_that_would_close_a_defined_site_is_refused() {
     let mut cluster = Cluster::new();
     let site = |range| format!(r#"{{"to":"nas","settings":"lan","sources":"{range}"}}"#);
-    cluster.write(Subject::Settings, "lan", r#"{"sources":"10.0.0.0/8"}"#, None).unwrap();
-    cluster.write(Subject::Site, "a.test", &site("10.1.0.0/16"), None).unwrap();
+    cluster.write(SitesEntryKind::Settings, "lan", r#"{"sources":"10.0.0.0/8"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "a.test", &site("10.1.0.0/16"), None).unwrap();
 
-    let of_site = cluster.write(Subject::Site, "a.test", &site("192.0.2.0/24"), None);
-    let of_set = cluster.write(Subject::Settings, "lan", r#"{"sources":"192.0.2.0/24"}"#, None);
+    let of_site = cluster.write(SitesEntryKind::Site, "a.test", &site("192.0.2.0/24"), None);
+    let of_set = cluster.write(SitesEntryKind::Settings, "lan", r#"{"sources":"192.0.2.0/24"}"#, None);
     for result in [of_site, of_set] {
         assert!(result.unwrap_err().why.starts_with("settings: a.test would refuse"));
     }
@@ -186,7 +188,7 @@ fn claim_without_a_healthy_instance_is_listed_as_waiting_and_stays_from_the_prox
 #[test]
 fn unhealthy_instance_is_reported_on_its_host_also_without_a_proxy() {
     let mut cluster = Cluster::default();
-    cluster.write(Subject::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
     cluster.instances = vec![("h1", "web", Some("a.test"))];
     cluster.unhealthy.insert("h1", Some("refused"));
     assert_eq!(cluster.codes(), ["SITE_WAITING"]);

@@ -7,9 +7,9 @@ use super::*;
 /// A cluster with a proxy, a site on trial, and a removed site.
 fn varied() -> Cluster {
     let mut cluster = shop_on(&["h1"]);
-    cluster.write(Subject::Site, "trial.test", r#"{"to":"shop"}"#, Some(5000)).unwrap();
+    cluster.write(SitesEntryKind::Site, "trial.test", r#"{"to":"shop"}"#, Some(5000)).unwrap();
 
-    let removal = SiteDefinition { subject: Subject::Site, name: "shop.test".to_owned(), text: None };
+    let removal = SiteDefinition { subject: SitesEntryKind::Site, name: "shop.test".to_owned(), text: None };
     let review = cluster.review(change_set(vec![removal], None).unwrap());
     commit(&mut cluster.store, review, 0).unwrap();
     cluster
@@ -19,7 +19,7 @@ fn varied() -> Cluster {
 fn document_has_definitions_only_for_older_members_and_its_echo_is_no_news() {
     let mut cluster = varied();
     let keys = Vec::from_iter(sites::parse(&cluster.plan().published).into_keys());
-    assert_eq!(keys, [(Subject::Presence, String::new())]);
+    assert_eq!(keys, [(SitesEntryKind::Presence, String::new())]);
 
     let document =
         cluster.plan_with(&GossipInputs { mirror: MirrorScope::All, ..cluster.gossip_inputs() }).plan.published;
@@ -46,7 +46,7 @@ fn state_file_has_all_definitions_in_the_older_format() {
 #[test]
 fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     let mut cluster = Cluster::new();
-    cluster.write(Subject::Site, "s.test", r#"{"min_tls":1.3,"to":"a"}"#, None).unwrap();
+    cluster.write(SitesEntryKind::Site, "s.test", r#"{"min_tls":1.3,"to":"a"}"#, None).unwrap();
 
     let document =
         cluster.plan_with(&GossipInputs { mirror: MirrorScope::All, ..cluster.gossip_inputs() }).plan.published;
@@ -54,7 +54,7 @@ fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 
     let mut entries = sites::parse(&document);
-    let edited = entries.get_mut(&(Subject::Site, "s.test".to_owned())).unwrap();
+    let edited = entries.get_mut(&(SitesEntryKind::Site, "s.test".to_owned())).unwrap();
     let text = edited.definition.as_mut().unwrap().text.as_mut().unwrap();
     assert!(placeholder::is_closed(text));
 
@@ -74,7 +74,7 @@ fn version_waits_for_its_time_and_for_the_right_of_its_publisher() {
 
     let mut cluster = Cluster::new();
     let mut theirs = LegacySiteStore::default();
-    theirs.write((Subject::Proxy, "edge".to_owned()), None, LATER_MS);
+    theirs.write((SitesEntryKind::Proxy, "edge".to_owned()), None, LATER_MS);
     cluster.planner.handle_parts(OLDER, &sites::emit(&theirs.all()));
     assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 

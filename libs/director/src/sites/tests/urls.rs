@@ -7,7 +7,7 @@ const SITE: &str = "nas.test";
 /// Returns a cluster whose one site leads to a URL.
 fn leading_to(url: &str) -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.write(Subject::Site, SITE, &format!(r#"{{"to":"{url}"}}"#), None).unwrap();
+    cluster.write(SitesEntryKind::Site, SITE, &format!(r#"{{"to":"{url}"}}"#), None).unwrap();
     let names = plan(&mut cluster).urls.lookups;
     cluster.lookups.handle_names(&names);
     cluster
@@ -101,7 +101,7 @@ fn url_does_not_get_around_the_hosts_of_its_site() {
     assert_eq!(servers(&answer(&mut cluster, "10.42.1.9")), ["10.42.1.9:80"]);
 
     let site = SiteDefinition {
-        subject: Subject::Site,
+        subject: SitesEntryKind::Site,
         name: SITE.to_owned(),
         text: Some(r#"{"to":"http://nas.lan","hosts":["h2"]}"#.to_owned()),
     };

@@ -9,8 +9,8 @@ use overlay_routes::names::is_below;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
-use overlay_wire::definition::Kind;
-use overlay_wire::edge::Public;
+use overlay_wire::definition::DefinitionKind;
+use overlay_wire::edge::PublicAddresses;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 
 use crate::host_addresses;
@@ -78,8 +78,8 @@ impl<'a> UrlGuard<'a> {
             add(&host.name, host.presence.host_addresses.as_deref().unwrap_or_default());
         }
 
-        let texts = store.of_kind(Kind::PUBLIC_ADDRESS).filter_map(|entry| entry.text_at(here.now_ms));
-        let parsed = texts.filter_map(|text| serde_json::from_str::<Public>(text).ok());
+        let texts = store.of_kind(DefinitionKind::PUBLIC_ADDRESS).filter_map(|entry| entry.text_at(here.now_ms));
+        let parsed = texts.filter_map(|text| serde_json::from_str::<PublicAddresses>(text).ok());
         let public = parsed.flat_map(|public| public.addresses).collect();
         Self { here, proxies, hosts, own_ports: &inputs.daemon_ports, public }
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use etherparse::{PacketBuilder, TcpHeader, TcpOptionElement};
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
-use overlay_wire::ipip::Outer;
+use overlay_wire::ipip::OuterHeader;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, TcpFlags, protocol};
 use overlay_wire::{Encapsulation, checksum, ecn};
@@ -212,7 +212,7 @@ fn outer_headers(peer: u8, is_ipv4: bool, len: usize, tos: u8) -> Vec<u8> {
         (None, false) => protocol::IPV6,
     };
     let gre_len = gre.map_or(0, |gre| gre.buffer_len());
-    let outer = Outer { src, dst, protocol, tos, ttl: 60, payload_len: (gre_len + len) as u16 };
+    let outer = OuterHeader { src, dst, protocol, tos, ttl: 60, payload_len: (gre_len + len) as u16 };
     let mut bytes = vec![0; outer.buffer_len() + gre_len];
     let at = outer.emit(&mut bytes).expect("room");
     if let Some(gre) = gre {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use overlay_wire::gre::GreHeader;
-use overlay_wire::ipip::Outer;
+use overlay_wire::ipip::OuterHeader;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 
 use super::program::{HeaderShape, LINK};
@@ -77,7 +77,7 @@ impl EncapsulatorBatch {
     pub fn push(
         &mut self,
         interface: u32,
-        outer: &Outer,
+        outer: &OuterHeader,
         gre: Option<&GreHeader>,
         vnet: &VnetHeader,
         inner: &[u8],
@@ -194,7 +194,7 @@ mod tests {
             let encapsulator = Encapsulator::new("overlay0-out", 0).expect("a device");
             let mut batch = encapsulator.batch(4096).expect("a socket");
             let [src, dst] = ["192.0.2.1", "192.0.2.2"].map(|ip| ip.parse().expect("an address"));
-            let outer = Outer { src, dst, protocol: 4, tos: 0, ttl: OUTER_TTL, payload_len: 20 };
+            let outer = OuterHeader { src, dst, protocol: 4, tos: 0, ttl: OUTER_TTL, payload_len: 20 };
             let mut inner = [0; 2540];
             inner[0] = 0x45;
             let three = VnetHeader {
@@ -206,7 +206,7 @@ mod tests {
                 csum_offset: 16,
             };
             for (vnet, len) in [(VnetHeader::default(), 20), (three, inner.len()), (VnetHeader::default(), 20)] {
-                let outer = Outer { payload_len: len as u16, ..outer };
+                let outer = OuterHeader { payload_len: len as u16, ..outer };
                 assert!(batch.push(1, &outer, None, &vnet, &inner[..len]));
             }
             // The second has no magic number: the program refuses it.
@@ -224,7 +224,7 @@ mod tests {
             let encapsulator = Encapsulator::new("overlay0-out", 0).expect("a device");
             let mut batch = encapsulator.batch(100).expect("a socket");
             let [src, dst] = ["2001:db8::1", "2001:db8::2"].map(|ip| ip.parse().expect("an address"));
-            let outer = Outer { src, dst, protocol: 4, tos: 0, ttl: OUTER_TTL, payload_len: 20 };
+            let outer = OuterHeader { src, dst, protocol: 4, tos: 0, ttl: OUTER_TTL, payload_len: 20 };
             let pushed = [0, 1].map(|_| batch.push(1, &outer, None, &VnetHeader::default(), &[0x45; 20]));
             assert_eq!(pushed, [true, false]);
         });

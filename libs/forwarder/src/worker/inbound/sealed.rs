@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 use overlay_wire::lanes::{self, DataHeader};
-use overlay_wire::relay::{self, Leg, RelayHeader};
+use overlay_wire::relay::{self, RelayHeader, RelayLeg};
 use parking_lot::MutexGuard;
 
 use crate::aes::{AesOpenError, OpeningKeys};
@@ -102,7 +102,7 @@ impl<'s> Unsealer<'s> {
     fn sort(&mut self, datagram: &[u8], message: &UdpMessage, out: &mut Transmitter) -> Option<(usize, ArrivalPath)> {
         let is_sealed = |inner: &[u8]| message_kind(inner).is_some() || is_data(inner);
         match RelayHeader::parse(datagram).ok().filter(|(_, inner)| is_sealed(inner)) {
-            Some((header, inner)) if header.leg == Leg::ToRelay => {
+            Some((header, inner)) if header.leg == RelayLeg::ToRelay => {
                 send_on(self.shared, &mut self.context, (&header, inner), message, out);
             }
             Some((header, inner)) => match self.context.snapshot.relaying.table.accept(&header) {

@@ -46,7 +46,7 @@ fn take(worker: &mut Worker, snapshot: &Snapshot, datagrams: &[Vec<u8>]) {
     for datagram in datagrams {
         worker.inbound.arena[UDP_AT + at..][..datagram.len()].copy_from_slice(datagram);
         let message = message(datagram.len(), at..at + datagram.len());
-        worker.inbound.take_udp(&mut unsealer, &message, Joining::Tcp, &mut worker.transmitter);
+        worker.inbound.take_udp(&mut unsealer, &message, CoalesceMode::Tcp, &mut worker.transmitter);
         at += datagram.len();
     }
 }
@@ -101,7 +101,7 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     let pseudo = checksum::pseudo_header(headers.src, headers.dst, headers.protocol, headers.total_len - 20);
     inner[36..38].copy_from_slice(&pseudo.to_be_bytes());
     let mut bytes = [&[0; 20][..], &inner].concat();
-    let outer = Outer { src: from, dst: to, protocol: 4, tos: 0, ttl: 64, payload_len: headers.total_len };
+    let outer = OuterHeader { src: from, dst: to, protocol: 4, tos: 0, ttl: 64, payload_len: headers.total_len };
     assert_eq!(outer.emit(&mut bytes), Some(20));
     let mut inbound = worker(ServiceTable::default(), now).inbound;
     let kind = RawSocketKind { family: UnderlayFamily::V4, protocol: RawProtocol::Ipv4 };
@@ -110,7 +110,7 @@ fn packets_that_the_kernel_joined_are_counted_each() {
         &message(bytes.len(), &bytes[..]),
         CoalesceReport::NoNote,
         kind,
-        Joining::Tcp,
+        CoalesceMode::Tcp,
     );
     let counters = &snapshot.peers[0].peer.counters;
     assert_eq!(counters.rx_packets.load(Ordering::Relaxed), 3);

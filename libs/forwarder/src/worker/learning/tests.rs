@@ -9,7 +9,7 @@ use etherparse::PacketBuilder;
 use overlay_dataplane::learned::{LearnedTable, LocalPod, TrustedDns};
 use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions, ServiceTable};
-use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
+use overlay_wire::offload::coalesce::{ChecksumTrust, CoalesceMode, Coalescer};
 use overlay_wire::packet::{Headers, protocol};
 
 use super::*;
@@ -66,7 +66,7 @@ fn receive_joined(worker: &mut Worker, context: &mut BatchContext<'_>) {
         let start = arena.len();
         arena.extend(answer(REMOTE_DNS, last));
         let headers = Headers::parse(&arena[start..]).expect("a valid packet");
-        coalescer.push(&arena, start, &headers, 0, Joining::TcpAndUdp, Trust::Authenticated);
+        coalescer.push(&arena, start, &headers, 0, CoalesceMode::TcpAndUdp, ChecksumTrust::Authenticated);
     }
     let [entry] = coalescer.entries() else { panic!("they are joined") };
     let mut packet = SuperPacket::joined(entry, &mut arena);

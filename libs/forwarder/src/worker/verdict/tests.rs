@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use etherparse::PacketBuilder;
-use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
+use overlay_wire::offload::coalesce::{ChecksumTrust, CoalesceMode, Coalescer};
 
 use super::*;
 use crate::peers::{TunnelPeer, TunnelPeerKind};
@@ -34,7 +34,7 @@ fn receive_joined(worker: &mut Worker, context: &mut BatchContext<'_>) -> Verdic
         let start = arena.len();
         arena.extend(datagram(REMOTE, LOCAL, &[number]));
         let headers = Headers::parse(&arena[start..]).expect("a valid packet");
-        coalescer.push(&arena, start, &headers, 0, Joining::TcpAndUdp, Trust::Authenticated);
+        coalescer.push(&arena, start, &headers, 0, CoalesceMode::TcpAndUdp, ChecksumTrust::Authenticated);
     }
     let [entry] = coalescer.entries() else { panic!("they are joined") };
     let mut packet = SuperPacket::joined(entry, &mut arena);

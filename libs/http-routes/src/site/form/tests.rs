@@ -1,6 +1,6 @@
 //! Generated spellings against models of servers, and the tunnels that guards allow.
 
-use overlay_wire::policy::{Action, RequestCheck};
+use overlay_wire::policy::{FilterAction, RequestCheck};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, TestRng, TestRunner};
@@ -146,8 +146,12 @@ fn no_spelling_evades_a_rule_about_requests() {
         }
     };
 
-    check_spellings(under([check(Action::Deny, "any /admin"), check(Action::Allow, "")]), |first| first != "admin");
-    check_spellings(under([check(Action::Allow, "any /open"), check(Action::Deny, "")]), |first| first == "open");
+    check_spellings(under([check(FilterAction::Deny, "any /admin"), check(FilterAction::Allow, "")]), |first| {
+        first != "admin"
+    });
+    check_spellings(under([check(FilterAction::Allow, "any /open"), check(FilterAction::Deny, "")]), |first| {
+        first == "open"
+    });
 }
 
 #[test]

@@ -10,7 +10,7 @@ use overlay_dataplane::policy::GuardedPorts;
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
-use overlay_wire::policy::{Action, PortRange, Protocol};
+use overlay_wire::policy::{FilterAction, PortRange, RuleProtocol};
 
 use crate::PlumbingConfig;
 
@@ -43,7 +43,7 @@ fn matches_tcp_from(rule: &HostRule, source: IpAddr) -> bool {
         AddressSet::Any => true,
         AddressSet::Prefixes(prefixes) => prefixes.iter().any(|prefix| prefix.contains(source)),
     };
-    has_source && [Protocol::Any, Protocol::TCP].contains(&rule.protocol)
+    has_source && [RuleProtocol::Any, RuleProtocol::TCP].contains(&rule.protocol)
 }
 
 /// A range of ports at a range of addresses.
@@ -59,13 +59,13 @@ impl TargetRange {
     }
 
     /// The parts that a rule or the default refuses, without the ports that earlier rules allow.
-    fn refused_parts(self, rules: &[&HostRule], default: Action) -> Vec<Self> {
+    fn refused_parts(self, rules: &[&HostRule], default: FilterAction) -> Vec<Self> {
         let mut allowed: Vec<Self> = Vec::new();
         let mut refused = Vec::new();
 
         for rule in rules {
             for part in self.parts_under(rule) {
-                if rule.action == Action::Allow {
+                if rule.action == FilterAction::Allow {
                     allowed.push(part);
                 } else {
                     refused.extend(part.without(&allowed));
@@ -76,7 +76,7 @@ impl TargetRange {
             }
         }
 
-        if default != Action::Allow {
+        if default != FilterAction::Allow {
             refused.extend(self.without(&allowed));
         }
         refused

@@ -9,7 +9,7 @@ use overlay_dataplane::policy::pod_policy::{KernelPath, PodGroup, PodPermit};
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyProtocol;
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use super::{
     ASKED_FOR, CtAddress, DELIVERED_TO, ERRORS, FlowFields, LOG_RATE, NamedSets, SOURCE, UNTRACKED, address_match,
@@ -163,10 +163,10 @@ fn translated_chains(sets: &mut NamedSets, policy: &HostPolicy, crossing: Kernel
     let CrossingLayout { name, pod, destination, host_direction, .. } = CrossingLayout::of(crossing);
     let rules = policy.written_rules(host_direction);
     let (mut contents, mut exemptions) = (Vec::new(), Vec::new());
-    if let Some(last) = rules.iter().rposition(|rule| rule.action == Action::Allow) {
+    if let Some(last) = rules.iter().rposition(|rule| rule.action == FilterAction::Allow) {
         contents.push(format!("chain exempt_{name} {{"));
         for rule in rules.iter().take(last + 1) {
-            let verdict = if rule.action == Action::Allow { "accept" } else { "return" };
+            let verdict = if rule.action == FilterAction::Allow { "accept" } else { "return" };
             let traffic = traffic(sets, rule, destination);
             contents.extend(ends(sets, rule, destination).iter().map(|ends| format!("  {traffic}{ends}{verdict}")));
         }

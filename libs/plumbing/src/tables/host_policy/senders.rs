@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::policy::{CallDestination, SenderRule, SenderRules};
 use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
-use overlay_wire::policy::{Action, Protocol};
+use overlay_wire::policy::{FilterAction, RuleProtocol};
 
 use super::translated::family;
 use super::{ASKED_FOR, DELIVERED_TO, NamedSets, pod_policy, rule_chains, rule_lines, uncached};
@@ -106,12 +106,12 @@ fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig
 /// The rules that can decide a call to the API, up to the last that refuses.
 fn api_rules<'p>(config: &PlumbingConfig, policy: &'p HostPolicy) -> Vec<&'p HostRule> {
     let can_match = |rule: &&HostRule| {
-        matches!(rule.protocol, Protocol::Any | Protocol::TCP)
+        matches!(rule.protocol, RuleProtocol::Any | RuleProtocol::TCP)
             && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(SERVICES_PORT)))
             && config.host_addresses.iter().any(|own| rule.to.contains(*own))
     };
     let mut rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(can_match).collect();
-    rules.truncate(rules.iter().rposition(|rule| rule.action != Action::Allow).map_or(0, |last| last + 1));
+    rules.truncate(rules.iter().rposition(|rule| rule.action != FilterAction::Allow).map_or(0, |last| last + 1));
     rules
 }
 
@@ -128,7 +128,7 @@ pub(super) fn api_chain(
     }
 
     let first = rule_chains(text, TO_API, &rules, |text, rule| {
-        let verdict = if rule.action == Action::Allow {
+        let verdict = if rule.action == FilterAction::Allow {
             pod_policy::query_verdict(policy).to_owned()
         } else {
             uncached(rule.action)

@@ -11,8 +11,8 @@ use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, EndClass, FlowTuple};
 use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_wire::HostId;
-use overlay_wire::gossip::Labels;
-use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule, RuleOptions, Selector};
+use overlay_wire::gossip::LabelSet;
+use overlay_wire::policy::{DefaultPolicy, FilterRule, PolicySet, RuleOptions, Selector};
 use proptest::prelude::*;
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ impl HostResolver for Known {
 }
 
 fn known() -> Known {
-    let web = Arc::new(Labels::from([("app".to_owned(), "web".to_owned())]));
+    let web = Arc::new(LabelSet::from([("app".to_owned(), "web".to_owned())]));
     let host = |list: &[&str]| {
         let addresses = list.iter().map(|text| (text.parse().unwrap(), Arc::clone(&web))).collect();
         Arc::new(HostLabels { addresses })
@@ -349,9 +349,9 @@ fn check(
     };
     let decision = compiled.decide(&flow, from, to);
     let outcome = match decision.action {
-        Action::Allow => PacketOutcome::Accept,
-        Action::Deny => PacketOutcome::Drop,
-        Action::Reject => PacketOutcome::Refuse,
+        FilterAction::Allow => PacketOutcome::Accept,
+        FilterAction::Deny => PacketOutcome::Drop,
+        FilterAction::Reject => PacketOutcome::Refuse,
     };
     let is_awaited = |address: IpAddr| AWAITED.iter().any(|awaited| awaited.parse() == Ok(address));
     if is_awaited(flow.src) || is_awaited(flow.dst) {
@@ -425,19 +425,19 @@ fn options() -> impl Strategy<Value = RuleOptions> {
 
 prop_compose! {
     fn rule()(
-        action in prop_oneof![Just(Action::Allow), Just(Action::Deny), Just(Action::Reject)],
+        action in prop_oneof![Just(FilterAction::Allow), Just(FilterAction::Deny), Just(FilterAction::Reject)],
         protocol in prop_oneof![
-            Just(Protocol::Any), Just(Protocol::TCP), Just(Protocol::UDP), Just(Protocol::ICMP),
-            Just(Protocol::ICMPV6), Just(Protocol::Number(132)),
+            Just(RuleProtocol::Any), Just(RuleProtocol::TCP), Just(RuleProtocol::UDP), Just(RuleProtocol::ICMP),
+            Just(RuleProtocol::ICMPV6), Just(RuleProtocol::Number(132)),
         ],
         ports in proptest::collection::vec((1u16..60, 0u16..8), 0..4),
         from in selector(),
         to in selector(),
         options in options(),
-    ) -> Rule {
+    ) -> FilterRule {
         let range = |(first, more): (u16, u16)| PortRange::new(first, first + more).unwrap();
         let ports = if protocol.has_ports() { ports.into_iter().map(range).collect() } else { Vec::new() };
-        Rule { action, protocol, ports, from, to, options }
+        FilterRule { action, protocol, ports, from, to, options }
     }
 }
 
@@ -582,7 +582,7 @@ fn one_more_container_changes_as_much_of_a_long_policy_as_of_a_short_one_and_all
     let config = config(Path::new("/nowhere"));
     let text = |rules: u8, containers: u8| {
         let rules: Vec<String> = (0..rules).map(|n| format!("allow tcp/80 from app=a{} to any", n / 2)).collect();
-        let labels = |n: u8| Arc::new(Labels::from([("app".to_owned(), format!("a{}", n / 3))]));
+        let labels = |n: u8| Arc::new(LabelSet::from([("app".to_owned(), format!("a{}", n / 3))]));
         let addresses = (0..containers).map(|n| (IpAddr::from([10, 42, 1, n + 2]), labels(n))).collect();
         let known = Known(AddressLabels::new([(None, Arc::new(HostLabels { addresses }))].into(), Vec::new()));
         script(&config, &HostPolicy::new(&rules.join("\n").parse().unwrap(), &known, &config.own_prefixes))

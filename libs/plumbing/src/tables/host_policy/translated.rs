@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
-use overlay_wire::policy::Action;
+use overlay_wire::policy::FilterAction;
 
 use super::{ASKED_FOR, DELIVERED_TO, NamedSets, rule_chains, rule_lines, uncached};
 use crate::PlumbingConfig;
@@ -52,7 +52,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut NamedSets, policy: &Hos
 /// names the interface from before the translation, so the other chains do not see them.
 pub(super) fn published_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, policy: &HostPolicy) {
     let rules = policy.rules(HostDirection::ToContainer);
-    let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != Action::Allow) else { return };
+    let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != FilterAction::Allow) else { return };
     let rules: Vec<&HostRule> = rules[..=last_refusal].iter().collect();
     let first = rule_chains(text, TO_PUBLISHED, &rules, |text, rule| {
         rule_lines(text, sets, &with_loopback(rule, config), &uncached(rule.action), DELIVERED_TO);

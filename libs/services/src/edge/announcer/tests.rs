@@ -3,8 +3,8 @@
 use super::*;
 
 const STEP: Duration = Duration::from_millis(10);
-const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 200]);
-const NON_MEMBER: Mac = Mac([2, 0, 0, 0, 0, 201]);
+const CLIENT: MacAddress = MacAddress([2, 0, 0, 0, 0, 200]);
+const NON_MEMBER: MacAddress = MacAddress([2, 0, 0, 0, 0, 201]);
 
 struct Host {
     announcer: EdgeAnnouncer,
@@ -22,12 +22,12 @@ struct Link {
     loses_every: usize,
     sent: usize,
     /// What the client's cache has, and who has answered it.
-    cached: Option<Mac>,
-    answers: Vec<Mac>,
+    cached: Option<MacAddress>,
+    answers: Vec<MacAddress>,
 }
 
-fn mac(host: usize) -> Mac {
-    Mac([2, 0, 0, 0, 0, host as u8])
+fn mac(host: usize) -> MacAddress {
+    MacAddress([2, 0, 0, 0, 0, host as u8])
 }
 
 impl Link {
@@ -71,12 +71,12 @@ impl Link {
         (0..self.hosts.len()).filter(|n| self.hosts[*n].is_running && announces(&self.hosts[*n])).collect()
     }
 
-    fn carry(&mut self, side: u8, frame: Frame) {
+    fn carry(&mut self, side: u8, frame: NeighbourFrame) {
         self.sent += 1;
         if self.sent.is_multiple_of(self.loses_every) {
             return;
         }
-        let frame = Frame::parse(&frame.emit()).unwrap();
+        let frame = NeighbourFrame::parse(&frame.emit()).unwrap();
         let reaches = |mac| frame.to.is_none_or(|to| to == mac);
         for (n, host) in self.hosts.iter_mut().enumerate() {
             if host.is_running && host.side == side && reaches(mac(n)) {
@@ -85,12 +85,12 @@ impl Link {
         }
         match frame.kind {
             _ if side != 0 => {}
-            Kind::Request { source } if self.has_non_member && reaches(NON_MEMBER) => {
-                let (kind, to) = (Kind::Reply { to: source }, Some(frame.from));
-                self.carry(0, Frame { kind, from: NON_MEMBER, to, tag: None, ..frame });
+            FrameKind::Request { source } if self.has_non_member && reaches(NON_MEMBER) => {
+                let (kind, to) = (FrameKind::Reply { to: source }, Some(frame.from));
+                self.carry(0, NeighbourFrame { kind, from: NON_MEMBER, to, tag: None, ..frame });
             }
-            Kind::Reply { .. } if frame.to == Some(CLIENT) => self.answers.push(frame.from),
-            Kind::Announcement => self.cached = Some(frame.from),
+            FrameKind::Reply { .. } if frame.to == Some(CLIENT) => self.answers.push(frame.from),
+            FrameKind::Announcement => self.cached = Some(frame.from),
             _ => {}
         }
     }
@@ -120,11 +120,17 @@ impl Link {
     }
 
     /// Who answers a client's request.
-    fn ask(&mut self) -> Vec<Mac> {
+    fn ask(&mut self) -> Vec<MacAddress> {
         let source = if self.address.is_ipv4() { "192.0.2.7" } else { "2001:db8::7" }.parse().ok();
         self.carry(
             0,
-            Frame { kind: Kind::Request { source }, address: self.address, from: CLIENT, to: None, tag: None },
+            NeighbourFrame {
+                kind: FrameKind::Request { source },
+                address: self.address,
+                from: CLIENT,
+                to: None,
+                tag: None,
+            },
         );
         self.run(10);
         std::mem::take(&mut self.answers)
@@ -219,7 +225,10 @@ fn host_that_claimed_behind_a_closed_port_gives_way_whichever_has_the_greater_id
 fn single_claim_of_a_stranger_is_corrected_at_once() {
     let mut link = Link::elected(2);
     link.run(20_000);
-    link.carry(0, Frame { kind: Kind::Announcement, address: link.address, from: NON_MEMBER, to: None, tag: None });
+    link.carry(
+        0,
+        NeighbourFrame { kind: FrameKind::Announcement, address: link.address, from: NON_MEMBER, to: None, tag: None },
+    );
     assert_eq!(link.cached, Some(NON_MEMBER));
     link.run(100);
     assert_eq!((link.announcers(), link.cached), (vec![0], Some(mac(0))));

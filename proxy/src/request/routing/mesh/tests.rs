@@ -1,7 +1,7 @@
 //! The policy on the server's side, and tickets and services that come and go.
 
-use overlay_wire::mesh::Side;
-use overlay_wire::policy::{Action, RequestCheck};
+use overlay_wire::mesh::MeshSide;
+use overlay_wire::policy::{FilterAction, RequestCheck};
 
 use crate::serve::ListenerKind;
 use crate::testing::{CLIENT, Kind, OK, Proxy, serve, sleep_secs};
@@ -9,7 +9,7 @@ use crate::testing::{CLIENT, Kind, OK, Proxy, serve, sleep_secs};
 fn deny(requests: &str) -> RequestCheck {
     RequestCheck {
         by: "rule 1".to_owned(),
-        action: Action::Deny,
+        action: FilterAction::Deny,
         requests: Some(requests.parse().unwrap()),
         is_audited: false,
     }
@@ -18,7 +18,7 @@ fn deny(requests: &str) -> RequestCheck {
 #[tokio::test(start_paused = true)]
 async fn denied_request_reaches_no_backend_in_any_spelling() {
     let (proxy, backend) = serve(Kind::Mesh, "");
-    let mut wire = proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, vec![deny("any /admin")]);
+    let mut wire = proxy.connect_by_ticket(MeshSide::Server, CLIENT, backend.address, vec![deny("any /admin")]);
 
     for line in ["GET web/admin", "GET web//ADMIN", "GET web/items/%2e%2e/admin"] {
         assert_eq!(wire.request(line, &[]).await.verdict(), (403, "request_denied"), "{line}");
@@ -33,11 +33,11 @@ async fn denied_request_reaches_no_backend_in_any_spelling() {
 #[tokio::test(start_paused = true)]
 async fn rule_on_audit_or_without_paths_leaves_the_request_alone() {
     let audited = RequestCheck { is_audited: true, ..deny("GET /admin") };
-    let allow_all = RequestCheck { action: Action::Allow, ..deny("any") };
+    let allow_all = RequestCheck { action: FilterAction::Allow, ..deny("any") };
 
     for check in [audited, allow_all, deny("DELETE")] {
         let (proxy, backend) = serve(Kind::Mesh, "");
-        let mut wire = proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, vec![check]);
+        let mut wire = proxy.connect_by_ticket(MeshSide::Server, CLIENT, backend.address, vec![check]);
 
         for path in ["/api/queues/%2f/q", "/admin/..//a", "/100%", "/../a"] {
             let request = format!("GET {path} HTTP/1.1\r\nhost: A,b\r\nx-original-url: /a");
@@ -49,7 +49,7 @@ async fn rule_on_audit_or_without_paths_leaves_the_request_alone() {
 #[tokio::test(start_paused = true)]
 async fn new_policy_applies_to_an_open_connection() {
     let (proxy, backend) = serve(Kind::Mesh, "");
-    let mut wire = proxy.connect_by_ticket(Side::Server, CLIENT, backend.address, vec![deny("DELETE")]);
+    let mut wire = proxy.connect_by_ticket(MeshSide::Server, CLIENT, backend.address, vec![deny("DELETE")]);
     assert_eq!(wire.request("POST web", &[]).await.verdict(), OK);
 
     for info in proxy.tickets.lock().values_mut() {
@@ -67,7 +67,7 @@ async fn new_policy_applies_to_an_open_connection() {
 #[tokio::test(start_paused = true)]
 async fn connection_without_a_valid_ticket_is_closed() {
     let (proxy, _backend) = serve(Kind::Mesh, "");
-    let unknown = Side::Client.ticket(CLIENT.parse().unwrap(), 7).to_string();
+    let unknown = MeshSide::Client.ticket(CLIENT.parse().unwrap(), 7).to_string();
 
     assert!(proxy.connect_to(ListenerKind::Mesh, CLIENT).is_closed().await);
     assert!(proxy.connect_to(ListenerKind::Mesh, &unknown).is_closed().await);

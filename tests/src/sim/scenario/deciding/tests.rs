@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use overlay_director::{StoredText as _, configured_services};
-use overlay_wire::definition::{Content, Trial};
-use overlay_wire::edge::Purpose;
+use overlay_wire::definition::{Content, EntryTrial};
+use overlay_wire::edge::EdgePurpose;
 use overlay_wire::gossip::edge::EdgeDefinitions;
-use overlay_wire::gossip::services::{HostZone, Timed};
+use overlay_wire::gossip::services::{HostZone, TimedVersion};
 
 use super::*;
 use crate::sim::machine::Machine;
@@ -40,23 +40,27 @@ fn restart(world: &mut World, host: usize) {
     world.apply(Fault::Boot(host)).unwrap();
 }
 
-fn web() -> Key {
-    Key::new(Kind::SERVICE, "web")
+fn web() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SERVICE, "web")
 }
 
-fn with_port(port: u16) -> Definition {
-    Definition { ports: vec![format!("{port}:8080").parse().unwrap()], ..Definition::default() }
+fn with_port(port: u16) -> ServiceDefinition {
+    ServiceDefinition { ports: vec![format!("{port}:8080").parse().unwrap()], ..ServiceDefinition::default() }
 }
 
 fn public() -> EdgeDefinition {
-    EdgeDefinition::Public(Public { addresses: vec![PUBLIC.into()], hosts: vec!["h2".to_owned()], ..Public::default() })
+    EdgeDefinition::Public(PublicAddresses {
+        addresses: vec![PUBLIC.into()],
+        hosts: vec!["h2".to_owned()],
+        ..PublicAddresses::default()
+    })
 }
 
 /// Gives `web` one port and a public address, in one change.
 fn define(world: &mut World, host: usize, port: u16) {
     let changed = world.configure(host, |config| {
         config.define(web(), Some(&with_port(port)));
-        config.define(edge_key(Purpose::Public, "web"), Some(&public()));
+        config.define(edge_key(EdgePurpose::Public, "web"), Some(&public()));
     });
     changed.unwrap();
     settle(world);
@@ -68,7 +72,7 @@ fn write(world: &mut World, content: Content) {
 }
 
 fn put_in_file(world: &mut World, host: usize, port: u16) {
-    let version = Timed { at_ms: world.unix_ms(host), definition: Some(with_port(port)) };
+    let version = TimedVersion { at_ms: world.unix_ms(host), definition: Some(with_port(port)) };
     world.configure(host, |config| _ = config.definitions.insert("web".to_owned(), version)).unwrap();
     settle(world);
 }
@@ -127,7 +131,7 @@ fn only_a_change_that_was_overwritten_unknowingly_is_a_conflict() {
 fn unconfirmed_trial_ends_on_newer_and_older_hosts() {
     let mut world = cluster(Members::Configured);
     define(&mut world, 0, 80);
-    let trial = Trial { until_ms: world.unix_ms(0) + 15_000, before: Some(with_port(80).to_text()) };
+    let trial = EntryTrial { until_ms: world.unix_ms(0) + 15_000, before: Some(with_port(80).to_text()) };
     write(&mut world, Content { text: Some(with_port(81).to_text()), trial: Some(trial) });
 
     let author = cast::identity(0).host_id();
@@ -144,8 +148,9 @@ fn unconfirmed_trial_ends_on_newer_and_older_hosts() {
 fn definitions_of_an_older_host_count_in_their_time_until_they_are_replaced() {
     let mut world = cluster(Members::Configured);
     let at_ms = world.unix_ms(OLDER) + 75_000;
-    let services = [("web".to_owned(), Timed { at_ms, definition: Some(with_port(80)) })].into();
-    let addresses = [((Purpose::Public, "web".to_owned()), Timed { at_ms, definition: Some(public()) })].into();
+    let services = [("web".to_owned(), TimedVersion { at_ms, definition: Some(with_port(80)) })].into();
+    let addresses =
+        [((EdgePurpose::Public, "web".to_owned()), TimedVersion { at_ms, definition: Some(public()) })].into();
 
     let now = world.nodes[OLDER].clock(world.base, world.now());
     let older = world.nodes[OLDER].engine_mut().unwrap();

@@ -10,7 +10,7 @@ use overlay_routing::membership::{
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use overlay_wire::membership::{Admission, CaId, Labels, Rights, SignedCertificate};
+use overlay_wire::membership::{CaId, JoinAdmission, MemberLabels, MemberRights, SignedCertificate};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 
@@ -160,8 +160,8 @@ impl AuthorityCluster {
         let request = TokenRequest {
             uses: 1,
             ttl_secs: 3600,
-            labels: Labels::new(),
-            rights: Rights::NONE,
+            labels: MemberLabels::new(),
+            rights: MemberRights::NONE,
             name: None,
             subnets: vec![cast::subnet(host)],
             allow: Vec::new(),
@@ -337,7 +337,7 @@ impl AuthorityCluster {
         match event {
             None => Ok(()),
             Some(JoinEvent::Admitted(admission)) => {
-                let Admission { ca, other_ca, certificate, issuer, endpoints, .. } = *admission;
+                let JoinAdmission { ca, other_ca, certificate, issuer, endpoints, .. } = *admission;
                 let keys = [ca].into_iter().chain(other_ca).filter_map(|key| IdentityPublic::from_bytes(&key).ok());
                 let joined = MembershipConfig {
                     unix_now: self.unix(),

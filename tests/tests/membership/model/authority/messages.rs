@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_routing::gossip::MembershipConfig;
 use overlay_routing::membership::{Issuer, IssuerError, PendingChange, RecoveryKey};
 use overlay_wire::gossip::{Grant, Record, RecordKind};
-use overlay_wire::membership::{AuthorityBody, Certificate, Serial, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, Certificate, SerialNumber, SignedCertificate};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
@@ -93,7 +93,7 @@ fn of_thief() -> Vec<(Message, Vec<Record>)> {
     let sign = |letter, shard, body| vec![authority(letter).record(&cluster(), shard, 99, &body).unwrap()];
     let naming = AuthorityBody::Keys { key: public('A'), successor: Some(public('X')), retired: Vec::new() };
     let finish = AuthorityBody::Keys { key: public('X'), successor: None, retired: vec![authority('A').id()] };
-    let senior = Certificate { admitted: Serial(0), grants: vec![Grant::explicit(subnet(5))], ..terms(4) };
+    let senior = Certificate { admitted: SerialNumber(0), grants: vec![Grant::explicit(subnet(5))], ..terms(4) };
     let mut recovery = recovery_key(2).recover(&cluster(), &authority('X').public(), None, 99);
     recovery.key.owner = recovery_key(1).id().as_owner();
     vec![

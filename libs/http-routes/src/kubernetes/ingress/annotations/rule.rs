@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use http::Uri;
 use overlay_wire::Prefix;
-use overlay_wire::service::Span;
+use overlay_wire::service::TimeSpan;
 use serde::de::DeserializeOwned;
 
 use super::reader::{AnnotationReader, items};
@@ -35,7 +35,7 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>) -> Rule {
     let read_timeout = timeout(reader, "proxy-read-timeout");
     let send_timeout = timeout(reader, "proxy-send-timeout");
     // A short timeout for sending must not cut the wait for the response.
-    let longest = read_timeout.or(send_timeout.and(Some(Span::from_secs(READ_TIMEOUT_SECONDS)))).max(send_timeout);
+    let longest = read_timeout.or(send_timeout.and(Some(TimeSpan::from_secs(READ_TIMEOUT_SECONDS)))).max(send_timeout);
 
     Rule {
         max_body,
@@ -81,7 +81,7 @@ fn size(text: &str) -> Option<(u64, SizeUnit)> {
 }
 
 /// ingress-nginx takes only a number, and ignores the rest. People also write `600s` or `1h`.
-fn timeout(reader: &mut AnnotationReader<'_>, name: &str) -> Option<Span> {
+fn timeout(reader: &mut AnnotationReader<'_>, name: &str) -> Option<TimeSpan> {
     let is_own = reader.overrides(name);
     let (seconds, has_unit) = reader.parsed_or_ignored(name, "a number of seconds above 0", |value| {
         let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
@@ -97,7 +97,7 @@ fn timeout(reader: &mut AnnotationReader<'_>, name: &str) -> Option<Span> {
     if has_unit && is_own && seconds != READ_TIMEOUT_SECONDS {
         reader.differs(name, "has a unit, so ingress-nginx ignores it, and this timeout applies only here");
     }
-    Some(Span::from_secs(seconds.min(MAX_SECONDS)))
+    Some(TimeSpan::from_secs(seconds.min(MAX_SECONDS)))
 }
 
 /// The setting has two names, and the Ingress's own beats the class's under either.
@@ -169,7 +169,7 @@ fn cors(reader: &mut AnnotationReader<'_>) -> Option<CorsPolicy> {
         methods: cors_list(reader, "cors-allow-methods", CORS_METHODS),
         origins: cors_list(reader, "cors-allow-origin", "*"),
         credentials,
-        max_age: Some(Span::from_secs(max_age.min(MAX_SECONDS))),
+        max_age: Some(TimeSpan::from_secs(max_age.min(MAX_SECONDS))),
     })
 }
 

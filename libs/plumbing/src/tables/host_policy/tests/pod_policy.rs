@@ -6,7 +6,9 @@ use overlay_dataplane::PublishedPortTable;
 use overlay_dataplane::policy::KubernetesNode;
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
 use overlay_routing::networks::ClusterNetworks;
-use overlay_wire::kubernetes::policy::{Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier};
+use overlay_wire::kubernetes::policy::{
+    KubernetesPolicy, PolicyPeer, PolicyPorts, PolicyProtocol, PolicyRule, PolicyTier, RuleAction,
+};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::sample::select;
@@ -23,14 +25,14 @@ fn own_addresses() -> Vec<IpAddr> {
     OWN.map(|address| address.parse().unwrap()).to_vec()
 }
 
-fn party() -> impl Strategy<Value = Party> {
+fn party() -> impl Strategy<Value = PolicyPeer> {
     let ranges = ["0.0.0.0/0", "::/0", "192.0.2.0/24", "10.42.0.0/16", "10.42.1.0/30", "10.42.1.3/32", "fd42::/48"];
     let range = select(ranges.map(|range| range.parse::<Prefix>().unwrap()).to_vec());
     prop_oneof![
-        2 => Just(Party::Anyone),
-        2 => select(vec!["a", "b"]).prop_map(|name| Party::Pods(app(name))),
-        4 => (range.clone(), vec(range, 0..2)).prop_map(|(range, except)| Party::Block { range, except }),
-        1 => Just(Party::Domain("example.org".to_owned())),
+        2 => Just(PolicyPeer::Anyone),
+        2 => select(vec!["a", "b"]).prop_map(|name| PolicyPeer::Pods(app(name))),
+        4 => (range.clone(), vec(range, 0..2)).prop_map(|(range, except)| PolicyPeer::Block { range, except }),
+        1 => Just(PolicyPeer::Domain("example.org".to_owned())),
     ]
 }
 
@@ -38,34 +40,35 @@ fn port() -> impl Strategy<Value = u16> {
     prop_oneof![8 => 0u16..12, 1 => 65_533u16..=65_535]
 }
 
-fn policy_rule(tier: Tier) -> impl Strategy<Value = PolicyRule> {
+fn policy_rule(tier: PolicyTier) -> impl Strategy<Value = PolicyRule> {
     let numbered = (select(PolicyProtocol::ALL.to_vec()), port(), port());
     let ports = prop_oneof![
-        1 => Just(Ports::All),
-        1 => Just(Ports::Named { protocol: None, name: "web".to_owned() }),
-        5 => numbered.prop_map(|(protocol, a, b)| Ports::Numbered { protocol, first: a.min(b), last: a.max(b) }),
+        1 => Just(PolicyPorts::All),
+        1 => Just(PolicyPorts::Named { protocol: None, name: "web".to_owned() }),
+        5 => numbered.prop_map(|(protocol, a, b)| PolicyPorts::Numbered { protocol, first: a.min(b), last: a.max(b) }),
     ];
     let actions = [RuleAction::Accept, RuleAction::Deny, RuleAction::Pass];
-    let actions = select(actions[..if tier == Tier::Namespace { 1 } else { 3 }].to_vec());
+    let actions = select(actions[..if tier == PolicyTier::Namespace { 1 } else { 3 }].to_vec());
     (actions, vec(party(), 1..3), vec(ports, 1..3))
         .prop_map(|(action, parties, ports)| PolicyRule { action, ..accept(parties, ports) })
 }
 
-fn policies() -> impl Strategy<Value = Vec<Policy>> {
+fn policies() -> impl Strategy<Value = Vec<KubernetesPolicy>> {
     let policy =
-        select(vec![Tier::Admin(1), Tier::Namespace, Tier::Namespace, Tier::Baseline(1)]).prop_flat_map(|tier| {
-            let rules = || option::of(vec(policy_rule(tier), 0..4));
-            (select(vec!["a", "b"]), rules(), rules(), prop::bool::weighted(0.3)).prop_map(
-                move |(name, egress, ingress, audit)| Policy {
-                    tier,
-                    subject: app(name),
-                    egress,
-                    ingress,
-                    audit,
-                    http: None,
-                },
-            )
-        });
+        select(vec![PolicyTier::Admin(1), PolicyTier::Namespace, PolicyTier::Namespace, PolicyTier::Baseline(1)])
+            .prop_flat_map(|tier| {
+                let rules = || option::of(vec(policy_rule(tier), 0..4));
+                (select(vec!["a", "b"]), rules(), rules(), prop::bool::weighted(0.3)).prop_map(
+                    move |(name, egress, ingress, audit)| KubernetesPolicy {
+                        tier,
+                        subject: app(name),
+                        egress,
+                        ingress,
+                        audit,
+                        http: None,
+                    },
+                )
+            });
     vec(policy, 1..6)
 }
 
@@ -179,7 +182,7 @@ fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_
     on_host(|config| async move {
         let names: Vec<String> = (0..110).map(|number| format!("app{number}")).collect();
         let policy = |number: u16| {
-            let rules = || Some(vec![accept(vec![Party::Anyone], vec![tcp(2 * number + 1)])]);
+            let rules = || Some(vec![accept(vec![PolicyPeer::Anyone], vec![tcp(2 * number + 1)])]);
             let mut policy = network_policy(&names[usize::from(number) % 110], rules(), rules());
             policy.subject.pods.0.retain(|_| number >= 100);
             policy
