@@ -1,4 +1,7 @@
 //! The state of one request, which the steps of the pipeline share.
+//!
+//! The steps change the [`RequestContext`], and only read the [`MatchedRoute`]. The two are kept apart so that a step
+//! can borrow from the rule while it edits the request.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,11 +33,11 @@ pub(super) struct RequestContext<'a> {
     pub(super) record: RequestRecord,
     /// The client's `Proxy-Authorization`. Only a login gets it.
     pub(super) proxy_authorization: Option<Box<HeaderValue>>,
-    /// An Ingress's changes to the response, whoever gives it.
+    /// An Ingress's changes to the response. They apply to the proxy's own responses too.
     pub(super) response_edits: Vec<HeaderEdit<HeaderValue>>,
 }
 
-/// The original client: the connection's peer, or whoever a trusted proxy in front names.
+/// The original client: the connection's peer, or the client that a trusted proxy in front names.
 pub(super) struct OriginalClient {
     pub(super) address: IpAddr,
     pub(super) scheme: Scheme,
@@ -42,7 +45,7 @@ pub(super) struct OriginalClient {
     pub(super) forwarded_scheme: Option<Scheme>,
     /// The value of `X-Forwarded-For`.
     pub(super) forwarded_for: HeaderValue,
-    /// The value of `X-Real-IP`, if the client is not the peer.
+    /// The value of `X-Real-IP`, if the peer is a trusted proxy.
     real_ip: Option<HeaderValue>,
     /// Whether the `X-Forwarded-` headers of a trusted proxy are passed on.
     pub(super) keeps_forwarded: bool,
@@ -52,6 +55,7 @@ pub(super) struct OriginalClient {
 pub(super) struct MatchedRoute {
     pub(super) mode: ProxyMode<ResolvedTicket>,
     pub(super) compiled: Arc<CompiledSite>,
+    /// An index into both the site's rules and their plans.
     pub(super) rule_index: usize,
     pub(super) checked: CheckedRequest,
 }
@@ -80,12 +84,14 @@ impl<'a> RequestContext<'a> {
         Self { shared, caller, head, client, record, proxy_authorization, response_edits: Vec::new() }
     }
 
+    /// The client, as a site's checks of its visitors need to know it.
     pub(super) fn site_client(&self, network: ClientNetwork) -> SiteClient {
         let is_forwarded = self.client.is_behind_trusted_proxy();
         let origin = if is_forwarded { ClientOrigin::Forwarded(self.client.address) } else { ClientOrigin::Peer };
         SiteClient { network, peer: self.caller.addresses.client.ip(), origin }
     }
 
+    /// The client's logins that are bound to this connection, such as those of NTLM.
     pub(super) fn session(&self) -> LoginSession<'a> {
         LoginSession { logins: &self.caller.logins, client: self.client.address }
     }
@@ -108,10 +114,12 @@ impl<'a> RequestContext<'a> {
 }
 
 impl OriginalClient {
+    /// Identifies the client. The `X-Forwarded-` headers count only if the peer is a trusted proxy.
     fn of(caller: &CallerConnection, tables: &ActiveTables, headers: &HeaderMap) -> Self {
         let peer = caller.addresses.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
-        // A device cannot speak for another client, even from a trusted range.
+
+        // The usual case: the peer is the client. A device always is, even in a trusted range.
         if !tables.is_intermediary(peer) {
             let forwarded_for = caller.address.clone();
             return Self {
@@ -125,11 +133,14 @@ impl OriginalClient {
         }
 
         let origin = forwarded::origin(headers, peer, &tables.settings.trusted);
+        let forwarded_scheme = origin.is_https.map(|is_https| if is_https { Scheme::Https } else { Scheme::Http });
+
+        // The request counts as HTTPS if either hop used TLS.
         let scheme = if origin.is_https == Some(true) { Scheme::Https } else { scheme };
         Self {
             address: origin.client,
             scheme,
-            forwarded_scheme: origin.is_https.map(|is_https| if is_https { Scheme::Https } else { Scheme::Http }),
+            forwarded_scheme,
             forwarded_for: origin.chain,
             real_ip: HeaderValue::try_from(origin.client.to_string()).ok(),
             keeps_forwarded: tables.settings.keep_forwarded,
@@ -146,6 +157,8 @@ impl OriginalClient {
             Scheme::Https => const { HeaderValue::from_static("https") },
             Scheme::Http => const { HeaderValue::from_static("http") },
         };
+
+        // Grow the map at most once for the five headers below.
         let _ = headers.try_reserve(5);
         headers.insert(forwarded::FOR, self.forwarded_for.clone());
         headers.insert(forwarded::PROTO, scheme);
@@ -156,14 +169,18 @@ impl OriginalClient {
             headers.entry(forwarded::PORT).or_insert(port);
         }
         if !route.adds_header(&forwarded::REAL_IP) {
-            headers.insert(forwarded::REAL_IP, self.real_ip.as_ref().unwrap_or(&self.forwarded_for).clone());
+            // Without a proxy in front, `forwarded_for` is just the client's address.
+            let real_ip = self.real_ip.as_ref().unwrap_or(&self.forwarded_for);
+            headers.insert(forwarded::REAL_IP, real_ip.clone());
         }
     }
 
     /// The port in the client's URL. The listener may have another, behind a public address or a load balancer.
     fn called_port(&self, host: &HeaderValue) -> HeaderValue {
-        let named = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse().ok());
-        match named.unwrap_or(self.scheme.port()) {
+        let explicit_port = host.to_str().ok().and_then(|host| host.rsplit_once(':')?.1.parse().ok());
+
+        // The usual ports need no allocation.
+        match explicit_port.unwrap_or(self.scheme.port()) {
             80 => const { HeaderValue::from_static("80") },
             443 => const { HeaderValue::from_static("443") },
             port => port.into(),
@@ -211,9 +228,11 @@ impl MatchedRoute {
 
     /// Whether the rule adds a value of its own, which a second one from the proxy would spoil.
     fn adds_header(&self, name: &HeaderName) -> bool {
-        self.rule().request_headers.as_ref().is_some_and(|changes| changes.add.keys().any(|added| added.0 == name))
+        let Some(changes) = &self.rule().request_headers else { return false };
+        changes.add.keys().any(|added| added.0 == name)
     }
 
+    /// The client's own connections to instances. In the mesh they bear its address, so they cannot be shared.
     fn client_pool(&self) -> Option<&ClientPool> {
         match &self.mode {
             ProxyMode::Mesh(resolved) => Some(&resolved.ticket.client_pool),

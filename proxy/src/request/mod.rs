@@ -14,6 +14,12 @@
 //!
 //! A step ends the request by returning an [`EarlyResponse`]. Rare steps that wait are boxed, which keeps the future of
 //! every other request small.
+//!
+//! # Invariants
+//!
+//! - Steps 1 to 3 never wait, and see one snapshot of the tables. Then the [`MatchedRoute`] keeps the site alive.
+//! - Every wait runs under [`RequestPermit::unless_evicted`], so a request can give way to another at any time.
+//! - Every response passes [`finish_response`] once, whether it is the proxy's own or an instance's.
 
 pub(crate) mod admission;
 mod caller;
@@ -63,6 +69,7 @@ pub(crate) async fn handle(
     let permit = Arc::clone(&body.requester.permit);
     permit.active_ms.store(ms_at(started), Relaxed);
 
+    // In the mesh, each request resolves the connection's ticket anew, and may have to wait for the daemon.
     let mode = match &caller.mode {
         ProxyMode::Site(network) => Ok(ProxyMode::Site(*network)),
         ProxyMode::Gateway { port } => Ok(ProxyMode::Gateway { port: *port }),
@@ -77,9 +84,12 @@ pub(crate) async fn handle(
     let mut context = RequestContext::new(shared, &tables, caller, mode.as_ref().ok(), head, started);
     let routed = routing::route(&mut context, &tables, mode);
     let admission = admit(&context, &permit, routed.as_ref().ok(), &tables.settings);
+
+    // Only the snapshot's address is kept. It shows later whether the tables were swapped while the guards ran.
     let tables_id = Arc::as_ptr(&tables).addr();
     drop(tables);
 
+    // If both have refused the request, the client gets routing's response.
     let route = match (routed, admission) {
         (Ok(route), Ok(())) => route,
         (Err(early), _) => return deliver(context, permit, early.into_response()),
@@ -88,30 +98,34 @@ pub(crate) async fn handle(
 
     // The rule may change `Origin` on the way to the instance.
     let allowed_origin = route.rule().cors.as_ref().and_then(|cors| cors.allowed(&context.head.headers));
-    let result = {
+
+    let outcome = {
         let responding = pin!(respond(&mut context, &route, body, tables_id));
         permit.unless_evicted(responding).await
     };
-    let mut response = match result {
-        Some(result) => result.unwrap_or_else(EarlyResponse::into_response),
+    let mut response = match outcome {
+        Some(Ok(response)) => response,
+        Some(Err(early)) => early.into_response(),
+        // The request was evicted while it waited.
         None => local_response(Reason::ProxyBusy),
     };
     transform::response(&context, &route, allowed_origin, &mut response);
 
     if tunnel::is_granted(&context, response.status()) && tunnel::is_requested(&context, &route) {
-        record_response(&mut context, &mut response);
+        finish_response(&mut context, &mut response);
         return tunnel::open(context, &route, response);
     }
     deliver(context, permit, response)
 }
 
-/// Finds room for a request within the proxy's limits.
+/// Finds room for a request within the proxy's limits. A request without a route needs room too, for its response.
 fn admit(
     context: &RequestContext<'_>,
     permit: &Arc<RequestPermit>,
     route: Option<&MatchedRoute>,
     limits: &ProxyDefinition,
 ) -> Result<(), Reason> {
+    // Capacity is shared fairly among sites and clients, so the permit must name both before it competes.
     if context.client.address != context.caller.addresses.client.ip() {
         let _ = permit.origin.set(context.client.address);
     }
@@ -120,29 +134,40 @@ fn admit(
     }
 
     let admission = context.shared.clients.admit_request(permit, limits);
-    // One connection could pile up refusals, so these must not wait for their client.
+
+    // One HTTP/2 connection could pile up refusals that it never reads. Eviction drops one that cannot be sent at once.
     if admission.is_err() && context.head.version == Version::HTTP_2 {
         permit.evict();
     }
     admission
 }
 
-/// Runs steps 4 to 6.
+/// Runs steps 4 to 6. `tables_id` is the address of the tables that routed the request.
 async fn respond(
     context: &mut RequestContext<'_>,
     route: &MatchedRoute,
     body: RequestBody,
     tables_id: usize,
 ) -> Result<ProxyResponse, EarlyResponse> {
-    let permission = guard::check(context, route).await.inspect_err(|_| context.count_under_site(route))?;
+    let permission = match guard::check(context, route).await {
+        Ok(permission) => permission,
+        Err(early) => {
+            context.count_under_site(route);
+            return Err(early);
+        }
+    };
     admission::of_request(context, route, &body.requester.permit, tables_id);
+
+    // The cookies from authentication come first in the list. `fetch` may add an affinity cookie behind them.
     let AuthPermission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
-    let session_cookies = cookies.len();
+    let auth_cookie_count = cookies.len();
 
     let destination = ChosenBackend::choose(context, route);
     if let Some(fault) = forward::draw_fault(route.rule()) {
         Box::pin(forward::inject_fault(context, route.rule(), fault)).await?;
     }
+
+    // A route's invalid reference keeps its share of the requests, and the Gateway API demands that they fail.
     if !destination.backend.is_valid {
         return Err(Reason::NoBackend.into());
     }
@@ -153,17 +178,24 @@ async fn respond(
     } else {
         forward::accept_body(context, route, body)?
     };
+
+    // The key describes the request as the client sent it, so it is taken before step 5.
     let cache_key = forward::cache_key(context, route);
     transform::request(context, route, destination.backend, identity)?;
     tunnel::offer_upgrade(&mut context.head.headers, route, destination.backend);
 
+    // A failure to fetch does not return early: its response gets the backend's headers and the cookies too.
     let fetched = forward::fetch(context, route, &destination, &requester, &content, cache_key, &mut cookies).await;
     let mut response = fetched.unwrap_or_else(EarlyResponse::into_response);
     if let Some(changes) = &destination.backend.response_headers {
         changes.apply(response.headers_mut());
     }
-    if route.plan().subrequest().is_some_and(|subrequest| !subrequest.sets_cookies_on(response.status())) {
-        cookies.drain(..session_cookies);
+
+    // By default, an Ingress passes its authentication service's cookies on only with a success or a redirect.
+    if let Some(subrequest) = route.plan().subrequest()
+        && !subrequest.sets_cookies_on(response.status())
+    {
+        cookies.drain(..auth_cookie_count);
     }
     append_cookies(&mut response, cookies);
     Ok(response)
@@ -175,18 +207,22 @@ fn deliver(
     permit: Arc<RequestPermit>,
     mut response: ProxyResponse,
 ) -> Response<Box<ResponseBody>> {
-    record_response(&mut context, &mut response);
+    finish_response(&mut context, &mut response);
+
+    // Only the proxy's own responses have a reason.
     let reason = context.record.reason;
     let version = context.head.version;
 
-    // After an ambiguous request, the rest of its connection is not trusted either.
-    let is_last = context.caller.permit.is_ending.load(Relaxed)
+    // The proxy's own 400 also ends the connection: after an ambiguous request, the bytes that follow are not trusted.
+    let is_last_on_connection = context.caller.permit.is_ending.load(Relaxed)
         || permit.evicted.is_raised()
         || context.shared.has_reached(ProcessStage::Leaving)
         || reason.is_some_and(|reason| reason.status() == StatusCode::BAD_REQUEST);
-    if is_last && version != Version::HTTP_2 {
+    if is_last_on_connection && version != Version::HTTP_2 {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+
+    // The proxy's own responses must suit the request: gRPC expects a `grpc-status`, and HEAD expects no body.
     if let Some(reason) = reason
         && response.status().as_u16() >= 400
         && grpc::is_call(&context.head)
@@ -200,10 +236,11 @@ fn deliver(
     response.map(|source| ResponseBody::new(source, context.record, permit))
 }
 
-/// Finishes and counts a response. If instances are out of reach while the daemon is away, it first makes the response say so.
-fn record_response(context: &mut RequestContext<'_>, response: &mut ProxyResponse) {
-    let mut reason = response.extensions_mut().remove();
+/// Makes the changes that apply to every response, and notes its status and reason in the request's record.
+fn finish_response(context: &mut RequestContext<'_>, response: &mut ProxyResponse) {
+    let mut reason = response.extensions_mut().remove::<Reason>();
 
+    // The daemon carries the packets to instances. While it is away, the response names that as the cause.
     let is_unreachable = matches!(
         reason,
         Some(
