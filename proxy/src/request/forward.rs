@@ -1,13 +1,16 @@
 //! Step 6: gets the response from the cache or from an instance, unless a fault or the size of the body prevents it.
+//!
+//! [`fetch`] is the step itself. The pipeline calls the other entry points before step 5, to inject the rule's
+//! fault, prepare the body and take the cache key.
 
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
+use hyper::{Response, StatusCode};
 use overlay_routes::cache::{self, CacheAudience};
 use overlay_routes::normalise;
 use overlay_routes::rewrite::Scheme;
@@ -23,7 +26,9 @@ use crate::observe::{ProxyEvent, RequestRecord};
 use crate::protocol::{RequestBody, Requester};
 use crate::response::{BodySource, EarlyResponse, ProxyResponse, local_response};
 use crate::tables::CompiledBackend;
-use crate::upstream::{AttemptSummary, InstancePool, RequestContent, SpoolFailure, Upload, UploadSpool, UpstreamCall};
+use crate::upstream::{
+    AttemptSummary, DownloadBody, InstancePool, RequestContent, SpoolFailure, Upload, UploadSpool, UpstreamCall,
+};
 
 /// Gets the response to a request that has its final form. An affinity cookie for the client is added to `cookies`.
 pub(super) async fn fetch(
@@ -44,21 +49,15 @@ pub(super) async fn fetch(
     }
 
     admit_to_service(context, route, destination.backend, requester)?;
+
+    // `upstream` retries failures by itself. This loop only replaces a response that the proxy cannot use.
     let mut attempts = AttemptSummary { instance: destination.sticky.clone(), ..AttemptSummary::default() };
     let result = loop {
-        let result =
-            call(context, route, destination.backend, content).exchange_for(Some(requester), &mut attempts).await;
+        let result = upstream_call(context, route, destination.backend, content)
+            .exchange_for(Some(requester), &mut attempts)
+            .await;
         if let Ok(response) = &result
-            && let CacheUse::Lookup(lookup) = &mut cache_use
-            && lookup.must_ask_again(&mut context.head.headers, response.status(), response.headers())
-        {
-            continue;
-        }
-        if let Ok(response) = &result
-            && route.rule().compress
-            && context.head.method.is_safe()
-            && content.upload().is_none()
-            && must_ask_for_whole(&mut context.head.headers, response.status(), response.headers())
+            && prepare_to_ask_again(context, route, content, &mut cache_use, response)
         {
             continue;
         }
@@ -67,16 +66,44 @@ pub(super) async fn fetch(
     record_attempts(context, route, destination.backend, &attempts);
     mirror::send_copies(context, route, content);
 
-    let mut response = result.map_err(|reason| failure_response(reason, &attempts))?.map(BodySource::Backend);
+    let mut response = match result {
+        Ok(response) => response.map(BodySource::Backend),
+        Err(reason) => return Err(failure_response(reason, &attempts).into()),
+    };
     if let Some(instance) = &attempts.instance {
         cookies.extend(destination.affinity_cookie(route, instance, context.client.scheme));
-        transform::location(context, route, (destination.backend, instance.address), response.headers_mut());
+        transform::location(context, route, destination.backend, instance.address, response.headers_mut());
     }
     cache_use.finish(context, &mut response);
     Ok(response)
 }
 
-/// Holds a request to the rule's `max_requests`.
+/// Returns whether the response is unusable, so that the request must be sent again.
+///
+/// If so, it removes the headers that led to this response. Each case can therefore occur only once.
+#[inline]
+fn prepare_to_ask_again(
+    context: &mut RequestContext<'_>,
+    route: &MatchedRoute,
+    content: &RequestContent,
+    cache_use: &mut CacheUse,
+    response: &Response<Box<DownloadBody>>,
+) -> bool {
+    // The cache asked to validate its copy, but the 304 is about another version.
+    if let CacheUse::Lookup(lookup) = cache_use
+        && lookup.must_ask_again(&mut context.head.headers, response.status(), response.headers())
+    {
+        return true;
+    }
+
+    // The client may be resuming a download that the proxy compressed, and the instance's range would not fit that.
+    route.rule().compress
+        && context.head.method.is_safe()
+        && content.upload().is_none()
+        && must_ask_for_whole(&mut context.head.headers, response.status(), response.headers())
+}
+
+/// Enforces the rule's `max_requests`. At the limit, a request gets in only if another can fairly be evicted.
 fn admit_to_service(
     context: &RequestContext<'_>,
     route: &MatchedRoute,
@@ -84,8 +111,10 @@ fn admit_to_service(
     requester: &Requester,
 ) -> Result<(), Reason> {
     let Some(max_requests) = route.rule().max_requests else { return Ok(()) };
-    let pool = pool(route, backend);
+    let pool = instance_pool(route, backend);
     let permit = &requester.permit;
+
+    // Requests with the same `pool_id` compete for the service's places.
     permit.pool_id.store(Arc::as_ptr(pool).addr(), Relaxed);
 
     if pool.in_flight.load(Relaxed) < max_requests.get()
@@ -93,11 +122,13 @@ fn admit_to_service(
     {
         return Ok(());
     }
+
+    // A refused request holds no place, so evicting it would free none.
     permit.pool_id.store(0, Relaxed);
     Err(Reason::BackendBusy)
 }
 
-/// The response for a request that has got none. It carries the instance's reset, for a connection that can pass it on.
+/// The proxy's own response to a failed call. It carries the instance's reset code, which HTTP/2 can pass on.
 fn failure_response(reason: Reason, attempts: &AttemptSummary) -> ProxyResponse {
     let mut response = local_response(reason);
     if let Some(code) = attempts.reset {
@@ -108,7 +139,9 @@ fn failure_response(reason: Reason, attempts: &AttemptSummary) -> ProxyResponse 
 
 /// The rule's fault, if it hits this request.
 pub(super) fn draw_fault(rule: &Rule) -> Option<&FaultInjection> {
-    rule.fault.as_deref().filter(|fault| fastrand::f64() * 100.0 < fault.percent.unwrap_or(100.0))
+    let fault = rule.fault.as_deref()?;
+    let is_hit = fastrand::f64() * 100.0 < fault.percent.unwrap_or(100.0);
+    is_hit.then_some(fault)
 }
 
 /// Delays a request, fails it, or both.
@@ -119,6 +152,7 @@ pub(super) async fn inject_fault(
 ) -> Result<(), EarlyResponse> {
     context.record.series().count(ProxyEvent::Fault);
 
+    // A delay that reaches the rule's timeout ends as it would with a slow instance.
     let delay = fault.delay.map_or(Duration::ZERO, |delay| delay.duration());
     tokio::time::sleep(delay.min(rule.timeout())).await;
     if delay >= rule.timeout() {
@@ -131,23 +165,25 @@ pub(super) async fn inject_fault(
     Err(response.into())
 }
 
-/// Refuses a body that is declared too large. One of unknown length fails once it passes the limit.
+/// Prepares a body for streaming, unless it is declared too large. One of unknown length fails at the limit.
 pub(super) fn accept_body(
     context: &RequestContext<'_>,
     route: &MatchedRoute,
     body: RequestBody,
 ) -> Result<RequestContent, Reason> {
-    let max_bytes = route.rule().max_body.as_ref().map_or(u64::MAX, |size| size.0);
+    let max_bytes = max_body_bytes(route.rule());
     if body.size_hint().lower() > max_bytes {
         return Err(Reason::BodyTooLarge);
     }
     if body.is_end_stream() {
         return Ok(RequestContent::NONE);
     }
-    Ok(RequestContent::Upload(Upload::new(body, Box::new(route.trailer_filter()), max_bytes, context.record.started)))
+
+    let upload = Upload::new(body, Box::new(route.trailer_filter()), max_bytes, context.record.started);
+    Ok(RequestContent::Upload(upload))
 }
 
-/// Whether the instance is to get a length that the client has not given.
+/// Whether the body must be received whole first, because an Ingress wants a length and the client has given none.
 pub(super) fn must_buffer(context: &RequestContext<'_>, route: &MatchedRoute, body: &RequestBody) -> bool {
     route.plan().nginx.as_ref().is_some_and(|extras| extras.buffers_uploads)
         && body.size_hint().exact().is_none()
@@ -161,34 +197,43 @@ pub(super) async fn buffer_body(
     body: RequestBody,
 ) -> Result<RequestContent, Reason> {
     let rule = route.rule();
-    let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
-    let spool = UploadSpool::receive(body, max_bytes, rule.timeout()).await.map_err(|failure| {
-        if let SpoolFailure::Disk(error) = &failure {
-            context.record.describe(|line| line.cause = Some(format!("cannot store the upload: {error}")));
+    let spool = match UploadSpool::receive(body, max_body_bytes(rule), rule.timeout()).await {
+        Ok(spool) => spool,
+        Err(failure) => {
+            if let SpoolFailure::Disk(error) = &failure {
+                context.record.describe(|line| line.cause = Some(format!("cannot store the upload: {error}")));
+            }
+            return Err(failure.reason());
         }
-        failure.reason()
-    })?;
+    };
 
+    // The whole body is here, so a plain length replaces the headers of a streamed upload.
     let headers = &mut context.head.headers;
     headers.remove(header::EXPECT);
     headers.remove(header::TRANSFER_ENCODING);
     headers.remove(header::TRAILER);
     headers.insert(header::CONTENT_LENGTH, spool.size_hint().lower().into());
+
     Ok(if spool.is_end_stream() { RequestContent::NONE } else { RequestContent::Upload(Upload::of_spool(spool)) })
+}
+
+fn max_body_bytes(rule: &Rule) -> u64 {
+    rule.max_body.as_ref().map_or(u64::MAX, |size| size.0)
 }
 
 /// The request's key, if any rule of its site caches. It must be taken before the rule changes URL or credentials.
 pub(super) fn cache_key(context: &RequestContext<'_>, route: &MatchedRoute) -> Option<CacheKey> {
+    // A rule without `cache` needs a key too, because its requests can invalidate what another rule has stored.
     if !route.compiled.has_cache {
         return None;
     }
 
     // A change to a URL outdates all its spellings. Each still has its own response, because servers may tell them apart.
-    let sent = &context.head.uri;
-    let normal = normalise::target(sent).unwrap_or_else(|_| sent.clone());
-    let spelling = if normal == *sent { 0 } else { context.shared.secret.hash_one(sent.path()) };
+    let sent_target = &context.head.uri;
+    let normal_target = normalise::target(sent_target).unwrap_or_else(|_| sent_target.clone());
+    let spelling = if normal_target == *sent_target { 0 } else { context.shared.secret.hash_one(sent_target.path()) };
 
-    let url = format!("{}{normal}", String::from_utf8_lossy(route.checked.authority.as_bytes()));
+    let url = format!("{}{normal_target}", String::from_utf8_lossy(route.checked.authority.as_bytes()));
     let is_https = context.client.scheme == Scheme::Https;
     let rule_id = route.compiled.id ^ spelling ^ ((route.rule_index as u64) << 1 | u64::from(is_https));
     let audience =
@@ -196,6 +241,7 @@ pub(super) fn cache_key(context: &RequestContext<'_>, route: &MatchedRoute) -> O
     Some(CacheKey { url, rule_id, audience })
 }
 
+/// Whether the instance may know who the user is, so that its response could be personal.
 fn has_user(context: &RequestContext<'_>, route: &MatchedRoute) -> bool {
     route.rule().authenticates()
         || route.compiled.client_auth.is_some()
@@ -206,6 +252,7 @@ fn has_user(context: &RequestContext<'_>, route: &MatchedRoute) -> bool {
 /// The cache's part in a request.
 enum CacheUse {
     Bypass,
+    /// The response may come from the cache, and may be stored there.
     Lookup(Box<CacheLookup>),
     /// The request changes this URL if it succeeds.
     Invalidate(String),
@@ -244,14 +291,14 @@ impl CacheUse {
     }
 }
 
-fn call<'a>(
+fn upstream_call<'a>(
     context: &'a RequestContext<'_>,
     route: &'a MatchedRoute,
     backend: &'a CompiledBackend,
     content: &'a RequestContent,
 ) -> UpstreamCall<'a> {
     UpstreamCall {
-        pool: pool(route, backend),
+        pool: instance_pool(route, backend),
         transport: &backend.transport,
         rule: route.rule(),
         head: &context.head,
@@ -262,13 +309,15 @@ fn call<'a>(
     }
 }
 
-fn pool<'a>(route: &'a MatchedRoute, backend: &'a CompiledBackend) -> &'a Arc<InstancePool> {
+/// The instances that may get the request. On the server's side of the mesh, that is only the one that was called.
+fn instance_pool<'a>(route: &'a MatchedRoute, backend: &'a CompiledBackend) -> &'a Arc<InstancePool> {
     match &route.mode {
         ProxyMode::Mesh(resolved) => resolved.own_pool().unwrap_or(&backend.pool),
         ProxyMode::Site(_) | ProxyMode::Gateway { .. } => &backend.pool,
     }
 }
 
+/// Adds a call's attempts to the metrics and to the request's log line.
 fn record_attempts(
     context: &mut RequestContext<'_>,
     route: &MatchedRoute,

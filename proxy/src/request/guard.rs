@@ -1,4 +1,9 @@
 //! Step 4: checks a request's source, its rate limits and its credentials, and gives the responses that need no service.
+//!
+//! The order matters. Rate limits come before authentication, so they also slow down the guessing of passwords.
+//! Redirects and fixed responses come last, so the guards protect them too.
+//!
+//! All requests share the rate limiter's lock. It is held for one bucket at a time, and never across an `await`.
 
 mod certificate;
 mod login;
@@ -19,7 +24,9 @@ use crate::clock::now_ms;
 use crate::filters::{AuthPermission, AuthRefusal};
 use crate::response::{BodySource, EarlyResponse, ProxyResponse, append_cookies, local_response_with, with_reason};
 
-/// Applies the rule's guards. It returns a permission if the rule authenticates.
+/// Applies the rule's guards, and returns a permission if the client had to authenticate.
+///
+/// An `Err` is not always a refusal: preflights, redirects and fixed responses also end the request here.
 pub(super) async fn check(
     context: &mut RequestContext<'_>,
     route: &MatchedRoute,
@@ -33,7 +40,7 @@ pub(super) async fn check(
     check_certificate(context, route)?;
     limit_rate(context, route)?;
 
-    // Browsers send no credentials with a preflight.
+    // Browsers send no credentials with a preflight, so it is answered before authentication. Step 7 adds its headers.
     if rule.cors.is_some() && cors::is_preflight(&context.head) {
         return Err(Reason::Preflight.into());
     }
@@ -41,7 +48,10 @@ pub(super) async fn check(
     let mut permission = None;
     if rule.authenticates_client(context.client.address) {
         let result = Box::pin(login::authenticate(context, route)).await;
-        permission = Some(Box::new(result.map_err(|refusal| refuse(context, refusal))?));
+        match result {
+            Ok(granted) => permission = Some(Box::new(granted)),
+            Err(refusal) => return Err(record_refusal(context, refusal)),
+        }
     }
 
     let mut response = match (&rule.redirect, &rule.respond) {
@@ -49,52 +59,65 @@ pub(super) async fn check(
         (_, Some(fixed)) => fixed_response(&context.head.method, fixed)?,
         (None, None) => return Ok(permission),
     };
+
+    // Authentication may have renewed the client's session.
     if let Some(permission) = permission {
         append_cookies(&mut response, permission.cookies);
     }
     Err(response.into())
 }
 
-fn refuse(context: &mut RequestContext<'_>, refusal: AuthRefusal) -> EarlyResponse {
+/// Notes the cause of a refusal in the request's record, and returns the response for the client.
+fn record_refusal(context: &mut RequestContext<'_>, refusal: AuthRefusal) -> EarlyResponse {
     context.record.describe(|line| line.cause = refusal.cause);
     refusal.response
 }
 
+/// Checks the client's certificate if an Ingress asks for one, and describes it to the backend in headers.
 fn check_certificate(context: &mut RequestContext<'_>, route: &MatchedRoute) -> Result<(), EarlyResponse> {
     if let Some(clients) = &route.compiled.clients {
-        let described = certificate::check(context, route, clients).map_err(|refusal| refuse(context, refusal))?;
-        context.head.headers.extend(described);
+        match certificate::check(context, route, clients) {
+            Ok(certificate_headers) => context.head.headers.extend(certificate_headers),
+            Err(refusal) => return Err(record_refusal(context, refusal)),
+        }
     } else if route.plan().nginx.is_some() && !context.client.is_behind_trusted_proxy() {
-        // The backend may also serve a host with client certificates, and trust these.
+        // This Ingress asks for no certificate. Its backend may also serve one that does, and trust forged headers.
         forwarded::remove_alike(&mut context.head.headers, &CLIENT_HEADERS);
     }
     Ok(())
 }
 
+/// Refuses a client that the rule's source ranges or the policy keep out.
 fn check_source(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), Reason> {
     let rule = route.rule();
+
+    // A listener on the host's network serves only public rules.
     let is_hidden = matches!(route.mode, ProxyMode::Site(ClientNetwork::Host)) && !route.compiled.is_public(rule);
     if is_hidden || !rule.admits(context.client.address) {
+        // A closed path is a rule that denies every source, and has a reason of its own.
         return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
     }
 
-    context.shared.tables.load().check_policy(&route.compiled, route.plan(), context.caller.addresses.client.ip())
+    // The policy is about the connection's peer, not about a client that the peer names.
+    let peer = context.caller.addresses.client.ip();
+    context.shared.tables.load().check_policy(&route.compiled, route.plan(), peer)
 }
 
+/// Takes a token for each rate limit of the site and of the rule. The first empty bucket refuses the request.
 fn limit_rate(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), EarlyResponse> {
     let limits = route.compiled.site.settings.rate_limit.iter().chain(&route.rule().rate_limit);
     let limits = limits.zip(&route.plan().limit_ids);
 
-    // A client's own limits come first, so that a client beyond them does not use up those of all.
-    let personal = limits.clone().filter(|(limit, _)| limit.by != LimitBy::Site);
-    let common = limits.filter(|(limit, _)| limit.by == LimitBy::Site);
+    // A client's own limits come first, so that a client beyond them does not use up the limits that all share.
+    let per_client = limits.clone().filter(|(limit, _)| limit.by != LimitBy::Site);
+    let site_wide = limits.filter(|(limit, _)| limit.by == LimitBy::Site);
 
-    for (limit, id) in personal.chain(common) {
+    for (limit, id) in per_client.chain(site_wide) {
         let key = bucket_key(context, route, &limit.by)?;
         let taken = context.shared.limiter.lock().take(limit, (*id, key), now_ms());
         if let Err(wait) = taken {
-            let seconds = (wait.as_millis().div_ceil(1000) as u64).max(1);
-            return Err(local_response_with(Reason::RateLimited, header::RETRY_AFTER, seconds.into()).into());
+            let wait_seconds = (wait.as_millis().div_ceil(1000) as u64).max(1);
+            return Err(local_response_with(Reason::RateLimited, header::RETRY_AFTER, wait_seconds.into()).into());
         }
     }
     Ok(())
@@ -112,14 +135,16 @@ fn bucket_key(context: &RequestContext<'_>, route: &MatchedRoute, by: &LimitBy) 
         return Ok(secret.hash_one(value));
     }
 
+    // A request that lacks the header is limited by its address too.
     let client = match route.mode {
-        // The containers of a host share an IPv6 prefix.
+        // The containers of a host share an IPv6 prefix, so the whole address counts. Elsewhere a /64 is one client.
         ProxyMode::Mesh(_) => context.client.address,
         ProxyMode::Site(_) | ProxyMode::Gateway { .. } => client_key(context.client.address),
     };
     Ok(secret.hash_one(client))
 }
 
+/// The part of a header that chooses the bucket, if the request has that header.
 fn limited_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a [u8]>, Reason> {
     let mut lines = headers.get_all(name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
@@ -128,7 +153,8 @@ fn limited_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Optio
     if lines.next().is_some() {
         return Err(Reason::Malformed);
     }
-    // The scheme can be spelt in many ways.
+
+    // The scheme can be spelt in many ways, so only the credentials after it count.
     if name == header::AUTHORIZATION {
         return Ok(line.as_bytes().trim_ascii().rsplit(u8::is_ascii_whitespace).next());
     }
@@ -136,7 +162,7 @@ fn limited_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Optio
 }
 
 fn fixed_response(method: &Method, fixed: &FixedResponse) -> Result<ProxyResponse, Reason> {
-    // A success would promise a tunnel.
+    // A successful response to CONNECT would promise a tunnel.
     if method == Method::CONNECT && fixed.status.is_success() {
         return Err(Reason::NoConnect);
     }
@@ -158,7 +184,8 @@ fn redirect_response(
     let scheme = context.client.scheme;
     let mut redirect = redirect.clone();
 
-    // The Gateway API keeps the listener's port. If a proxy in front has ended TLS, the client has called another.
+    // In the Gateway API, a redirect without scheme and port keeps the listener's port. That would be wrong behind a
+    // proxy that terminates TLS, because the client has called another port.
     let is_tls_offloaded = scheme == Scheme::Https && context.caller.tls.is_none();
     if redirect.port.is_none() && redirect.scheme.is_none() && !is_tls_offloaded {
         redirect.port = match route.mode {

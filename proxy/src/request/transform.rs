@@ -51,7 +51,8 @@ pub(super) fn request(
 pub(super) fn location(
     context: &RequestContext<'_>,
     route: &MatchedRoute,
-    (backend, instance): (&CompiledBackend, SocketAddr),
+    backend: &CompiledBackend,
+    instance: SocketAddr,
     response: &mut HeaderMap,
 ) {
     let rule = route.rule();
