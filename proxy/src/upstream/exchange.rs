@@ -1,4 +1,7 @@
 //! Sends a request to a service and waits for the head of its response, in as many attempts as it may make.
+//!
+//! The loop is here. `attempt` runs one attempt within its timeouts, `send` speaks the protocol, `failure` classifies
+//! what went wrong, and `retry` decides whether another attempt follows.
 
 mod attempt;
 mod failure;
@@ -46,7 +49,7 @@ pub(crate) struct UpstreamCall<'a> {
 #[derive(Debug)]
 pub(crate) struct Downstream<'a> {
     pub(crate) addresses: SocketAddresses,
-    /// Its own connections, if it cannot use the shared ones.
+    /// The client's own connections in the mesh, where it cannot use the shared ones.
     pub(crate) client_pool: Option<&'a ClientPool>,
     pub(crate) session: LoginSession<'a>,
 }
@@ -57,6 +60,7 @@ pub(crate) struct AttemptSummary {
     /// The instance to try first; afterwards the one that was tried last.
     pub(crate) instance: Option<Arc<UpstreamInstance>>,
     pub(crate) count: u8,
+    /// The number of attempts whose failure ejected their instance.
     pub(crate) ejections: u8,
     /// The cause of the last failure.
     pub(crate) cause: Option<String>,
@@ -83,18 +87,20 @@ impl CallAttempt<'_> {
         failure
     }
 
-    /// A tunnel passes the close on by itself, after the client's last bytes.
+    /// Whether the client has closed its side. A tunnel is exempt: it passes the close on after the last bytes.
     fn has_client_closed(&self) -> bool {
         !self.call.is_tunnel && self.requester.is_some_and(|requester| requester.has_closed())
     }
 
-    /// Passes the result on to the request's record and to the instance's.
+    /// Passes the result on to the call's summary and to the instance's list of failures.
     fn report(self, result: &AttemptResult, instance: &UpstreamInstance, attempts: &mut AttemptSummary) {
         let transport_id = self.call.transport.settings_id();
         let Err(failure) = *result else { return instance.failures.note_response(transport_id) };
 
         attempts.cause = self.cause.into_inner().as_deref().map(printable);
         attempts.reset = if let AttemptFailure::Reset(code) = failure { Some(code) } else { None };
+
+        // Some failures say nothing about the instance, such as a client that has left.
         if failure::outcome(result).is_some() {
             let cause = attempts.cause.as_deref().unwrap_or(failure.reason().meaning());
             instance.failures.note(transport_id, failure.reason(), cause);
@@ -103,17 +109,18 @@ impl CallAttempt<'_> {
 }
 
 impl UpstreamCall<'_> {
-    /// Makes a call of the proxy's own.
+    /// Makes a call of the proxy's own, such as a copy for a mirror.
     pub(crate) async fn exchange(&self, attempts: &mut AttemptSummary) -> Result<Response<Box<DownloadBody>>, Reason> {
         self.exchange_for(None, attempts).await
     }
 
-    /// Makes a call whose interim responses go to a client.
+    /// Makes a call, and returns the result of its last attempt. Interim responses go to the `requester`.
     pub(crate) async fn exchange_for(
         &self,
         requester: Option<&Arc<Requester>>,
         attempts: &mut AttemptSummary,
     ) -> Result<Response<Box<DownloadBody>>, Reason> {
+        // Every call adds to the service's retry budget.
         self.pool.budget.earn();
 
         let mut instance = self.first_instance(attempts.instance.take())?;
@@ -128,8 +135,14 @@ impl UpstreamCall<'_> {
             let retry = {
                 let mut lease = self.lease(instance);
                 let reuse = retries.reuse(self, attempts.count);
-                let attempt =
-                    CallAttempt { call: self, requester, began, reuse, is_sent: false.into(), cause: OnceLock::new() };
+                let attempt = CallAttempt {
+                    call: self,
+                    requester,
+                    began,
+                    reuse,
+                    is_sent: AtomicBool::new(false),
+                    cause: OnceLock::new(),
+                };
                 let result = attempt::run(&attempt, &mut lease).await;
 
                 attempt.report(&result, &lease.instance, attempts);
@@ -138,6 +151,7 @@ impl UpstreamCall<'_> {
                 }
 
                 let Some(retry) = retries.next(self, lease.instance.address, &result, attempts.count) else {
+                    // This result is final. A response takes the lease along in its body.
                     let response = result.map_err(AttemptFailure::reason)?;
                     let upload = self.content.upload().cloned();
                     return Ok(response.map(|body| DownloadBody::new(body, lease, upload, requester, self.rule)));
@@ -146,6 +160,7 @@ impl UpstreamCall<'_> {
             };
 
             if let Some(pause) = retry.pause {
+                // Pauses are rare, so the box keeps the timer out of every call's future.
                 Box::pin(sleep(pause)).await;
             }
             instance = retry.instance;
@@ -161,6 +176,7 @@ impl UpstreamCall<'_> {
         self.transport.protocol.is_http2_for(self.head.version) && !self.is_tunnel
     }
 
+    /// Chooses the instance for the first attempt: the one with the client's login, else the preferred one, else any.
     fn first_instance(&self, preferred: Option<Arc<UpstreamInstance>>) -> Result<Arc<UpstreamInstance>, Reason> {
         let now_ms = ms_at(self.started);
         match self.downstream.session.instance(self.pool, now_ms).or(preferred) {
@@ -177,8 +193,8 @@ impl UpstreamCall<'_> {
     }
 
     fn lease(&self, instance: Arc<UpstreamInstance>) -> InstanceLease {
-        let private = self.downstream.session.connections(&instance, &self.head.headers);
-        InstanceLease::new(self.pool, instance, self.downstream.client_pool, private)
+        let login_connections = self.downstream.session.connections(&instance, &self.head.headers);
+        InstanceLease::new(self.pool, instance, self.downstream.client_pool, login_connections)
     }
 }
 

@@ -1,4 +1,26 @@
 //! Calls to instances: connections and their pools, the bodies in both directions, and retries.
+//!
+//! An [`UpstreamCall`] is the way in; start reading in `exchange`. Each attempt of a call goes through these parts:
+//!
+//! 1. The service's [`InstancePool`] chooses an [`UpstreamInstance`], unless a login or affinity has chosen one.
+//! 2. A `lease` counts the request as in flight there.
+//! 3. The attempt reuses one of the open `connections`, or the [`UpstreamTransport`] opens a new one.
+//! 4. The request's body streams out as an [`Upload`], and the response's comes back as a [`DownloadBody`].
+//!
+//! The owner of a connection decides which requests may reuse it. The first row that fits applies:
+//!
+//! | The connection | belongs to | and serves |
+//! | --- | --- | --- |
+//! | carries a login such as NTLM | [`BoundLogins`] | one client on one client connection |
+//! | is in the mesh | a [`ClientPool`] | one ticket, because it bears that client's address |
+//! | is any other | the [`UpstreamInstance`] | all clients |
+//!
+//! # Invariants
+//!
+//! - The [`DownloadBody`] owns the lease, so a request stays in flight for as long as its response streams.
+//! - An HTTP/1.1 connection returns to its pool only after both bodies have ended.
+//! - A request with a body is sent again only if all that was read of it can be replayed.
+//! - A [`ClientPool`] is locked before the connection pools inside it.
 
 mod client_pool;
 mod connect;
