@@ -27,7 +27,7 @@ pub(super) fn send_on(
     // A full batch is sent at once.
     context.unlock_peer();
     let destination = OuterDestination { to: hop.to, source: hop.source, tos: message.tos };
-    if out.relay((&header.emit(), inner), &destination, relaying.sending) {
+    if out.relay(&header.emit(), inner, &destination, relaying.sending) {
         shared.relayed.datagrams.fetch_add(1, Relaxed);
         shared.relayed.bytes.fetch_add(bytes, Relaxed);
     } else {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::ecn;
 use overlay_wire::lanes::{HEADER_BYTES, SourcePort, TAG_BYTES};
 
+use super::SentTotals;
 use super::batched_socket::{BatchedSocket, UDP_BATCH_BYTES};
 use super::outgoing::{OutgoingPackets, padded};
 use crate::aes::{CounterReservation, ReservationRequest};
@@ -72,7 +73,7 @@ impl AesLane {
         SealInputs { reservation: CounterReservation { mut run, check }, path, sending }: SealInputs,
         outgoing: &OutgoingPackets<'_>,
         inner_mtu: usize,
-    ) -> (u64, u64) {
+    ) -> SentTotals {
         let (family, count) = (usize::from(path.destination.to.is_ipv6()), outgoing.count());
         if let (Some(mut check), Some(like)) = (check, &listening[family])
             && let Some(socket) = self.open_port(family, like)
@@ -90,7 +91,7 @@ impl AesLane {
         let ports = if run.header().port == SourcePort::Own { &mut self.ports } else { listening };
         let Some(socket) = &mut ports[family] else {
             shared.counters.add(PathDrop::NoPath, count as u64);
-            return (0, 0);
+            return SentTotals::NONE;
         };
         socket.batch.set_lane(path.header.is_none().then_some(self.number));
         let (fragments, in_front) = (outgoing.fragments(inner_mtu), path.in_front().len());
@@ -99,7 +100,7 @@ impl AesLane {
         for i in 0..count {
             let Some(out) = socket.reserve(max_len, shared) else {
                 shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
-                return (i as u64, bytes);
+                return SentTotals { packets: i as u64, bytes };
             };
             if let Some(header) = &path.header {
                 out[..in_front].copy_from_slice(header);
@@ -111,7 +112,7 @@ impl AesLane {
             socket.commit(end + TAG_BYTES, &path.destination, fragments, sending);
             bytes += len as u64;
         }
-        (count as u64, bytes)
+        SentTotals { packets: count as u64, bytes }
     }
 
     /// The lane's own port. Without it no check is sent, so packets keep the shared port.

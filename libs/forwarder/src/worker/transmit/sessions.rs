@@ -6,8 +6,8 @@ use std::time::Instant;
 use overlay_wire::ecn;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::Transmitter;
 use super::outgoing::{InnerInfo, OutgoingPackets, padded};
+use super::{SentTotals, Transmitter};
 use crate::counters::PathDrop;
 use crate::shared::HandshakeMessage;
 use crate::underlay::OuterDestination;
@@ -43,9 +43,9 @@ impl Transmitter {
         inner: InnerInfo,
         mut lane: Option<u8>,
         now: Instant,
-    ) -> (u64, u64) {
+    ) -> SentTotals {
         let count = outgoing.count() as u64;
-        while let Err(flush_first) = locked.state.order.reserve(&mut self.sender, count) {
+        while let Err(flush_first) = locked.state.order.reserve(&mut self.flush_publisher, count) {
             MutexGuard::unlocked(&mut locked.state, || self.wait_for_older(&flush_first));
             if let FlushFirst::Other(batch) = &flush_first {
                 locked.state.order.forget(batch);
@@ -55,9 +55,9 @@ impl Transmitter {
 
         let Some(plan) = locked.send_plan() else {
             self.wait_for_session(locked, &outgoing, now);
-            return (0, 0);
+            return SentTotals::NONE;
         };
-        let Some(tunnel) = locked.state.tunnel.as_mut() else { return (0, 0) };
+        let Some(tunnel) = locked.state.tunnel.as_mut() else { return SentTotals::NONE };
         // An older release may have taken over there during the wait.
         if tunnel.lanes.sender.is_none() {
             lane = None;
@@ -111,9 +111,9 @@ impl Transmitter {
         is_from_own_port: bool,
         outgoing: OutgoingPackets<'_>,
         inner: InnerInfo,
-    ) -> (u64, u64) {
+    ) -> SentTotals {
         let mut lane = lane.try_lock().unwrap_or_else(|| self.shared.lock_waits.count(|| lane.lock()));
-        while let Err(flush_first) = lane.order.reserve(&mut self.sender, outgoing.count() as u64) {
+        while let Err(flush_first) = lane.order.reserve(&mut self.flush_publisher, outgoing.count() as u64) {
             MutexGuard::unlocked(&mut lane, || self.wait_for_older(&flush_first));
             if let FlushFirst::Other(batch) = &flush_first {
                 lane.order.forget(batch);
@@ -133,13 +133,13 @@ impl Transmitter {
         outgoing: OutgoingPackets<'_>,
         inner: InnerInfo,
         mut seal: impl FnMut(&[u8], &mut [u8]) -> Result<usize, SealError>,
-    ) -> (u64, u64) {
+    ) -> SentTotals {
         let count = outgoing.count() as u64;
         let destination = OuterDestination { tos: ecn::encapsulate(inner.tos), ..plan.path.destination };
         let sockets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
         let Some(socket) = &mut sockets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
-            return (0, 0);
+            return SentTotals::NONE;
         };
         // Relays and streams join the datagrams of all lanes, so these keep their order only with a single worker.
         if !plan.is_direct {
@@ -151,7 +151,7 @@ impl Transmitter {
         let fragments = outgoing.fragments(inner.mtu);
         let mut packets = 0;
         let mut bytes = 0;
-        outgoing.for_each(&mut self.headers, |packet| {
+        outgoing.for_each(&mut self.header_scratch, |packet| {
             let len = packet.len();
             let padded = padded(len, inner.mtu);
             let packet = if padded == len {
@@ -181,7 +181,7 @@ impl Transmitter {
             bytes += len as u64;
             ControlFlow::Continue(())
         });
-        (packets, bytes)
+        SentTotals { packets, bytes }
     }
 
     /// Lets datagrams with older counters leave first. No lock may be held.
