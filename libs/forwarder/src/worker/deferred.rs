@@ -169,9 +169,9 @@ impl Worker {
     pub(super) fn defer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
         let target = match hop {
             NextHop::Device => DeferredTarget::Device,
-            NextHop::Peer(index, mtu) => {
+            NextHop::Peer { peer: index, fragment_to } => {
                 let Some(path) = context.snapshot.peer(index) else { return };
-                DeferredTarget::Peer(Arc::clone(&path.peer), index, mtu)
+                DeferredTarget::Peer(Arc::clone(&path.peer), index, fragment_to)
             }
         };
         let Segmentation { vnet, segments, .. } = packet.segmentation;

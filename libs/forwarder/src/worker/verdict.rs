@@ -2,6 +2,9 @@
 //!
 //! Packets from the device, from peers and from the pending queue all pass [`Worker::decide`] and [`Worker::carry_out`]. Only
 //! [`Worker::resolve`] says what each verdict does.
+//!
+//! A decision leaves its delay in the engine and its reply in the worker's buffer. The next decision overwrites both, so each
+//! verdict must be carried out before another packet is decided.
 
 use std::io::IoSlice;
 
@@ -17,13 +20,13 @@ use super::{Worker, inner_mtu};
 use crate::capture::ObservedPacket;
 use crate::counters::PathDrop;
 
-/// Where an accepted packet goes.
+/// The destination of an accepted packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NextHop {
-    /// To the TUN device.
+    /// A receiver on this host: the TUN device, or a spoke's tunnel.
     Device,
-    /// To a peer; in fragments of this size, if one is given.
-    Peer(PeerIndex, Option<Mtu>),
+    /// A peer. The packet is fragmented first if `fragment_to` is given.
+    Peer { peer: PeerIndex, fragment_to: Option<Mtu> },
 }
 
 impl Worker {
@@ -33,7 +36,10 @@ impl Worker {
         if self.shared.captures.is_active() {
             return self.decide_and_capture(context, packet);
         }
-        let (tables, headers, reply) = (&context.snapshot.tables, packet.headers, &mut self.reply);
+
+        let tables = &context.snapshot.tables;
+        let headers = packet.headers;
+        let reply = &mut self.reply;
         let Segmentation { segment_len, segments, .. } = packet.segmentation;
         match packet.origin {
             PacketOrigin::Tun => {
@@ -45,12 +51,13 @@ impl Worker {
         }
     }
 
-    /// Carries out the verdict on the packet that was decided last: the engine's delay and the reply buffer belong to that packet.
+    /// Carries out the verdict on the packet that was decided last.
     #[inline]
     pub(super) fn carry_out(&mut self, context: &mut BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
         packet.trim_padding();
         self.watch.polling.handle_packet(packet.segmentation.segments);
         self.load.handle_packet(packet.headers.total_len, packet.segmentation.segments);
+
         if let Some(hop) = self.resolve(context, packet, verdict) {
             if self.must_defer(packet.head(), context.now) {
                 self.defer(context, packet, hop);
@@ -58,6 +65,8 @@ impl Worker {
                 self.send(context, packet, hop);
             }
         }
+
+        // Later fragments of the same datagram may have been waiting for this one.
         if packet.headers.fragment.is_some() {
             self.release_fragments(context);
         }
@@ -75,17 +84,20 @@ impl Worker {
             self.shared.pod_drops.count(&context.snapshot.tables, packet.headers, reason, packet.segmentation.segments);
             self.engine.note_drop(packet.headers, reason, context.now);
         }
+
         match verdict {
-            // Only spokes send through this host, and their packets count as the TUN's.
+            // A peer's packet is never forwarded to another. Only spokes send through this host, and theirs count as the TUN's.
             Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != PacketOrigin::Tun => None,
-            Verdict::Forward(peer) => Some(NextHop::Peer(peer, None)),
-            Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
+            Verdict::Forward(peer) => Some(NextHop::Peer { peer, fragment_to: None }),
+            Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer { peer, fragment_to: Some(mtu) }),
             Verdict::Deliver => {
                 packet.finish();
                 self.learn_names(context, packet);
-                self.translate_reply(context, packet).then_some(NextHop::Device)
+                let is_for_device = self.translate_reply(context, packet);
+                is_for_device.then_some(NextHop::Device)
             }
-            // "Unreachable" would end a connect that succeeds when it is repeated.
+            // Just after a restart, the owner may not be known yet. An "unreachable" reply would end a connection attempt that
+            // succeeds when it is repeated, so the drop is silent.
             Verdict::DropWithReply(reason @ DropReason::NoOwner) if context.now < self.shared.relearns_until => {
                 self.report_drop_to_services(context, packet, reason);
                 None
@@ -111,7 +123,7 @@ impl Worker {
     fn send(&mut self, context: &mut BatchContext<'_>, packet: &mut SuperPacket<'_>, hop: NextHop) {
         match hop {
             NextHop::Device => self.deliver(context, packet),
-            NextHop::Peer(peer, mtu) => self.forward(context, packet, peer, mtu),
+            NextHop::Peer { peer, fragment_to } => self.forward(context, packet, peer, fragment_to),
         }
     }
 
@@ -121,6 +133,7 @@ impl Worker {
         let mut released = Vec::new();
         context.unlock_peer();
         self.engine.take_released(&context.snapshot.tables, context.now, &mut released);
+
         for mut fragment in released {
             let Ok(headers) = Headers::parse(&fragment.packet) else { continue };
             let single = Segmentation::single(&headers);
@@ -141,19 +154,15 @@ impl Worker {
             }
             PacketOrigin::Peer(peer) => {
                 let mtu = inner_mtu(context.snapshot, peer);
-                self.transmitter.send_to(
-                    context,
-                    peer,
-                    OutgoingPackets::Packet(self.reply.packet()),
-                    InnerInfo::own(mtu),
-                );
+                let reply = OutgoingPackets::Packet(self.reply.packet());
+                self.transmitter.send_to(context, peer, reply, InnerInfo::own(mtu));
                 // The rest of an inbound batch goes to the device and does not need the lock.
                 context.unlock_peer();
             }
         }
     }
 
-    /// Writes the engine's reply to the device as it is.
+    /// Writes the engine's reply to its receiver on this host, without translating it.
     pub(super) fn write_reply(&mut self, context: &mut BatchContext<'_>) {
         let reply = std::mem::take(&mut self.reply);
         self.write_local(context, &VnetHeader::default(), &[IoSlice::new(reply.packet())]);
@@ -172,7 +181,10 @@ impl Worker {
         if let Some(mtu) = fragment_to {
             return self.forward_fragmented(context, packet, peer, mtu);
         }
-        let (headers, vnet, mtu) = (packet.headers, packet.segmentation.vnet, inner_mtu(context.snapshot, peer));
+
+        let headers = packet.headers;
+        let vnet = packet.segmentation.vnet;
+        let mtu = inner_mtu(context.snapshot, peer);
         let outgoing = match vnet.gso {
             GsoKind::None => OutgoingPackets::Packet(packet.head()),
             _ => match Segments::new(packet.head_mut(), headers, &vnet) {
@@ -191,29 +203,36 @@ impl Worker {
         peer: PeerIndex,
         mtu: Mtu,
     ) {
-        let mut send_fragments = |bytes: &[u8], headers: &Headers| {
-            let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |fragment| {
-                self.transmitter.send_to(
-                    context,
-                    peer,
-                    OutgoingPackets::Packet(fragment),
-                    InnerInfo::of(headers, mtu.get().into()),
-                );
-            });
-            if split.is_err() {
-                self.shared.counters.add(PathDrop::Offload, 1);
-            }
-        };
         if packet.segmentation.segments <= 1 {
-            return send_fragments(packet.head(), packet.headers);
+            return self.send_fragments(context, packet.head(), packet.headers, peer, mtu);
         }
+
         let Ok(segments) = Segments::new(packet.head(), packet.headers, &packet.segmentation.vnet) else { return };
         let mut segment = vec![0; segments.segment_len()];
         for i in 0..segments.count() {
             let len = segments.emit(i, &mut segment);
             if let Ok(headers) = Headers::parse(&segment[..len]) {
-                send_fragments(&segment[..len], &headers);
+                self.send_fragments(context, &segment[..len], &headers, peer, mtu);
             }
+        }
+    }
+
+    /// Splits a single packet into fragments that fit `mtu`, and encapsulates each.
+    #[inline]
+    fn send_fragments(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        packet: &[u8],
+        headers: &Headers,
+        peer: PeerIndex,
+        mtu: Mtu,
+    ) {
+        let split = fragment::split(packet, headers, mtu, &mut self.fragment_buffer, |fragment| {
+            let inner = InnerInfo::of(headers, mtu.get().into());
+            self.transmitter.send_to(context, peer, OutgoingPackets::Packet(fragment), inner);
+        });
+        if split.is_err() {
+            self.shared.counters.add(PathDrop::Offload, 1);
         }
     }
 
@@ -228,7 +247,7 @@ impl Worker {
         verdict
     }
 
-    /// Shows captures a packet that is dropped outside the engine, and so has no notes.
+    /// Passes a packet to the running captures when it is dropped outside the engine, and so has no notes.
     #[inline]
     pub(super) fn capture_drop(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, reason: DropReason) {
         if self.shared.captures.is_active() {
@@ -236,7 +255,7 @@ impl Worker {
         }
     }
 
-    /// Shows a packet to the captures; a joined one appears as a single packet.
+    /// Passes a packet to the running captures. A joined one appears as a single packet.
     #[cold]
     fn capture(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &TraceNotes) {
         packet.finish();
@@ -246,6 +265,7 @@ impl Worker {
             *slot = part;
             count += 1;
         }
+
         self.shared.captures.record(&ObservedPacket {
             origin: packet.origin,
             verdict,
@@ -257,22 +277,19 @@ impl Worker {
         });
     }
 
-    /// Shows captures a packet from the device whose headers cannot be parsed.
+    /// Passes a packet from the device to the running captures when its headers cannot be parsed.
     #[inline]
     pub(super) fn capture_malformed(&self, context: &BatchContext<'_>, bytes: &[u8], verdict: Verdict) {
         if self.shared.captures.is_active() {
-            let (notes, revision) = (&TraceNotes::default(), context.snapshot.tables.revision);
-            let rule_list = context.snapshot.tables.policy.list();
-            let observation = ObservedPacket {
+            self.shared.captures.record(&ObservedPacket {
                 origin: PacketOrigin::Tun,
                 verdict,
-                notes,
-                revision,
-                rule_list,
+                notes: &TraceNotes::default(),
+                revision: context.snapshot.tables.revision,
+                rule_list: context.snapshot.tables.policy.list(),
                 headers: None,
                 parts: &[bytes],
-            };
-            self.shared.captures.record(&observation);
+            });
         }
     }
 }
