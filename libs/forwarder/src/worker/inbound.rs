@@ -1,4 +1,13 @@
-//! From the peers to the TUN: receive, open or strip, join, decide once per super-packet, write.
+//! The inbound path, from the peers to the TUN: receive, decapsulate, join, decide and write.
+//!
+//! Each socket's batch is handled in two passes. The first puts the inner packets into the *arena*, one large buffer, and the
+//! coalescer notes which of them form super-packets. The second decides each super-packet once and carries out the verdict.
+//!
+//! # Invariants
+//!
+//! - An inner packet is parsed only once its peer is known: by its session, or for GRE and IPIP by a validated source address.
+//! - The coalescer holds offsets into the arena, and both are emptied after every batch.
+//! - The first pass may keep a peer locked, and releases it before the second begins.
 
 mod sealed;
 
@@ -33,17 +42,17 @@ const UDP_MESSAGES: usize = 16;
 /// Messages received with one call from a raw socket.
 const RAW_MESSAGES: usize = 64;
 /// Packets of streams that fill queues are at least this long; acknowledgements and most replies are shorter.
-const BULK: usize = 512;
+const MIN_BULK_BYTES: usize = 512;
 /// Largest UDP message.
-const UDP_BUFFER: usize = 65_535;
+const UDP_BUFFER_BYTES: usize = 65_535;
 /// Room for the inner packets of one batch.
-const ARENA: usize = (RAW_MESSAGES + 1) * RAW_BUFFER;
+const ARENA_BYTES: usize = (RAW_MESSAGES + 1) * RAW_BUFFER_BYTES;
 /// UDP is received into the end of the arena, where AES packets are opened in place. WireGuard's library opens into the front.
-const UDP_AT: usize = ARENA - UDP_MESSAGES * UDP_BUFFER;
+const UDP_OFFSET: usize = ARENA_BYTES - UDP_MESSAGES * UDP_BUFFER_BYTES;
 /// Largest message of a raw socket: the kernel's receive offload joins the TCP segments inside IPIP and GRE packets.
-const RAW_BUFFER: usize = 65_535;
+const RAW_BUFFER_BYTES: usize = 65_535;
 
-/// Which receiving sockets may be readable, in the order of [`InboundReceiver::descriptors`].
+/// The receiving sockets that may be readable, one bit each, in the order of [`InboundReceiver::descriptors`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ReadySockets(u32);
 
@@ -52,23 +61,23 @@ impl ReadySockets {
     pub(super) const NONE: Self = Self(0);
 
     /// Marks a socket as possibly readable.
-    pub(super) fn set(&mut self, at: usize) {
-        self.0 |= 1 << at;
+    pub(super) fn set(&mut self, index: usize) {
+        self.0 |= 1 << index;
     }
 
     #[inline]
-    fn has(self, at: usize) -> bool {
-        self.0 >> at & 1 == 1
+    fn has(self, index: usize) -> bool {
+        self.0 >> index & 1 == 1
     }
 
     /// Notes that a socket was empty.
     #[inline]
-    fn clear(&mut self, at: usize) {
-        self.0 &= !(1 << at);
+    fn clear(&mut self, index: usize) {
+        self.0 &= !(1 << index);
     }
 }
 
-/// How an inner packet came, and so who has verified its checksum.
+/// The way by which an inner packet arrived, which says whether its checksum has been verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ArrivalKind {
     /// Sealed by a member, which has verified it (`Worker::check_offload`).
@@ -90,13 +99,26 @@ impl ArrivalKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CoalesceReport {
     /// It was joined from segments with this many bytes of payload.
-    From(usize),
-    /// Nothing: either it was not joined, or it is TCP, whose checksum field shows that.
-    NoNote,
-    /// Nothing, and no note was lost lately.
-    Never,
-    /// It cannot be asked.
+    Joined(usize),
+    /// There is no note, and none was lost lately. The packet was not joined, or it is TCP whose checksum field shows that it was.
+    NotNoted,
+    /// There is no note, but notes were lost at about that time.
+    NoteMayBeLost,
+    /// The socket has no notes at all.
     Unknown,
+}
+
+impl CoalesceReport {
+    /// Looks for the kernel's note about a message.
+    #[inline]
+    fn of(message: &SocketMessage<&[u8]>, segment_sizes: Option<&mut SegmentSizes>) -> Self {
+        let Some(sizes) = segment_sizes else { return Self::Unknown };
+        match sizes.find(message) {
+            Some(segment_bytes) => Self::Joined(segment_bytes),
+            None if sizes.may_have_lost_note(message) => Self::NoteMayBeLost,
+            None => Self::NotNoted,
+        }
+    }
 }
 
 /// The kind of packet that a raw socket receives.
@@ -106,20 +128,46 @@ struct RawSocketKind {
     protocol: RawProtocol,
 }
 
+/// A raw socket, and the reader of the kernel's notes about its packets.
+struct RawReceiver {
+    socket: RawSocket,
+    segment_sizes: Option<SegmentSizes>,
+}
+
+impl RawReceiver {
+    fn new(socket: RawSocket) -> Self {
+        let segment_sizes = socket.notes.clone().map(SegmentSizes::new);
+        Self { socket, segment_sizes }
+    }
+}
+
+/// The amount that an inner packet adds to its peer's counters.
+#[derive(Clone, Copy, Debug)]
+struct InnerSize {
+    /// The number of packets before the kernel joined them.
+    packets: u32,
+    /// The length, without padding unless the packet was dropped.
+    len: usize,
+}
+
 /// The receiving half of a worker.
 pub(super) struct InboundReceiver {
     /// Only these are read: a call that finds nothing costs as much as one that finds a packet.
     pub(super) ready: ReadySockets,
     shared: SharedRef,
     udp: Vec<Arc<OwnedFd>>,
-    raw: Vec<(RawSocket, Option<SegmentSizes>)>,
+    raw: Vec<RawReceiver>,
     udp_batch: ReceiveBatch,
     raw_batch: ReceiveBatch,
+    /// The MTU of the device.
     mtu: usize,
+
     arena: Box<[u8]>,
+    /// Bytes at the front of the arena that hold packets of this batch.
     used: usize,
     coalescer: Coalescer,
-    /// How long datagrams wait in the kernel for this worker.
+
+    /// The time that datagrams wait in the kernel for this worker.
     delay: QueueDelay,
     /// Datagrams wait too long, so the next large packet from a source that uses its full share gets a congestion mark.
     must_mark: bool,
@@ -134,11 +182,11 @@ impl InboundReceiver {
             ready: ReadySockets::ALL,
             shared,
             udp: sockets.udp,
-            raw: sockets.raw.into_iter().map(|raw| (raw.clone(), raw.notes.map(SegmentSizes::new))).collect(),
-            udp_batch: ReceiveBatch::without_buffers(UDP_MESSAGES, UDP_BUFFER),
-            raw_batch: ReceiveBatch::new(RAW_MESSAGES, RAW_BUFFER),
+            raw: sockets.raw.into_iter().map(RawReceiver::new).collect(),
+            udp_batch: ReceiveBatch::without_buffers(UDP_MESSAGES, UDP_BUFFER_BYTES),
+            raw_batch: ReceiveBatch::new(RAW_MESSAGES, RAW_BUFFER_BYTES),
             mtu,
-            arena: vec![0; ARENA].into_boxed_slice(),
+            arena: vec![0; ARENA_BYTES].into_boxed_slice(),
             used: 0,
             coalescer: Coalescer::new(),
             delay: QueueDelay::default(),
@@ -148,8 +196,9 @@ impl InboundReceiver {
         }
     }
 
+    /// The UDP sockets, then the raw ones.
     pub(super) fn descriptors(&self) -> impl Iterator<Item = RawFd> + '_ {
-        let raw = self.raw.iter().map(|(raw, _)| raw.fd.as_raw_fd());
+        let raw = self.raw.iter().map(|raw| raw.socket.fd.as_raw_fd());
         self.udp.iter().map(|fd| fd.as_raw_fd()).chain(raw)
     }
 
@@ -161,46 +210,53 @@ impl InboundReceiver {
 
     fn clear(&mut self) {
         self.used = 0;
-        (self.must_mark, self.is_overloaded) = (false, false);
+        self.must_mark = false;
+        self.is_overloaded = false;
         self.coalescer.clear();
     }
 
+    /// Judges the load by the time that a message has waited in the kernel.
     fn note_wait(&mut self, waited: Duration, now: Instant) {
         self.must_mark |= self.delay.should_mark(waited, now);
         self.is_overloaded = self.delay.is_overloaded(waited, now);
     }
 
-    /// Takes every datagram of a UDP message.
+    /// Opens every datagram of a UDP message, and adds the inner packets to the batch. Relayed datagrams leave by `transmitter`.
     fn take_udp(
         &mut self,
         unsealer: &mut Unsealer<'_>,
         message: &UdpMessage,
         joining: CoalesceMode,
-        out: &mut Transmitter,
+        transmitter: &mut Transmitter,
     ) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
         self.note_wait(message.waited, unsealer.context.now);
-        for start in message.bytes.clone().step_by(message.segment) {
-            let (front, received) = self.arena.split_at_mut(UDP_AT);
-            let datagram = &mut received[start..message.bytes.end.min(start + message.segment)];
-            let (peer, at, len) = match unsealer.take(datagram, message, &mut front[self.used..], out) {
-                Some((peer, PacketLocation::InBuffer(len))) => {
-                    self.used += len;
-                    (peer, self.used - len, len)
-                }
-                Some((peer, PacketLocation::InPlace(place))) => (peer, UDP_AT + start + place.start, place.len()),
-                None => continue,
+
+        // The kernel may have joined several datagrams of one sender. All but the last have the same length.
+        for offset in message.bytes.clone().step_by(message.segment) {
+            let (front, received) = self.arena.split_at_mut(UDP_OFFSET);
+            let datagram = &mut received[offset..message.bytes.end.min(offset + message.segment)];
+            let Some((peer, location)) = unsealer.take(datagram, message, &mut front[self.used..], transmitter) else {
+                continue;
             };
-            let (_, len) = self.take_inner(at, len, peer.index, message.tos, joining, ArrivalKind::sealed_by(peer));
-            unsealer.count_bytes(len);
+
+            let (start, len) = match location {
+                PacketLocation::InBuffer(len) => {
+                    let start = self.used;
+                    self.used += len;
+                    (start, len)
+                }
+                PacketLocation::InPlace(range) => (UDP_OFFSET + offset + range.start, range.len()),
+            };
+            let size = self.take_inner(start, len, peer.index, message.tos, joining, ArrivalKind::sealed_by(peer));
+            unsealer.count_bytes(size.len);
         }
     }
 
-    /// Parses an inner packet that lies in the arena at `start` and adds it to the batch. Returns how many packets it was before
-    /// the kernel joined them, and its length without padding.
+    /// Parses an inner packet that lies in the arena at `start`, and adds it to the batch or counts its drop.
     fn take_inner(
         &mut self,
         start: usize,
@@ -209,80 +265,89 @@ impl InboundReceiver {
         mut outer_tos: u8,
         joining: CoalesceMode,
         arrival: ArrivalKind,
-    ) -> (u32, usize) {
+    ) -> InnerSize {
         let packet = &mut self.arena[start..start + len];
         let Ok(mut headers) = Headers::parse(packet) else {
             self.shared.counters.add(PathDrop::Inner, 1);
-            return (1, len);
+            return InnerSize { packets: 1, len };
         };
-        // This host's own queue marks as any hop on the way would.
-        if self.must_mark && len >= BULK && !self.shares.is_modest(QueueKey::of(&headers)) {
+
+        // The socket's queue signals congestion as a router's would, by a mark in the outer header.
+        if self.must_mark && len >= MIN_BULK_BYTES && !self.shares.is_modest(QueueKey::of(&headers)) {
             self.must_mark = false;
             outer_tos |= ecn::CE;
         }
         // Only the ECN bits of the outer header count, and only when set (RFC 6040, section 4.2).
-        if outer_tos & 3 != 0 && ecn::decapsulate_packet(outer_tos, packet, &mut headers).is_err() {
+        if outer_tos & ecn::MASK != 0 && ecn::decapsulate_packet(outer_tos, packet, &mut headers).is_err() {
             self.shared.counters.add(PathDrop::Congestion, 1);
-            return (1, len);
+            return InnerSize { packets: 1, len };
         }
+
         let len = usize::from(headers.total_len);
-        if let ArrivalKind::Raw(joined) = arrival
-            && let Some(packets) = self.take_joined(start, &headers, peer, joined)
+        if let ArrivalKind::Raw(report) = arrival
+            && let Some(packets) = self.take_joined(start, &headers, peer, report)
         {
-            return (packets, len);
+            return InnerSize { packets, len };
         }
+
         let trust =
             if arrival == ArrivalKind::Member { ChecksumTrust::Authenticated } else { ChecksumTrust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
-        (1, len)
+        InnerSize { packets: 1, len }
     }
 
-    /// Adds a packet that the kernel joined to the batch as a super-packet, and returns how many it was. `None`: it is an ordinary
-    /// packet, or has just been made one.
+    /// Handles a packet from a raw socket that the kernel may have joined, and returns how many packets it counts as.
+    ///
+    /// It is added to the batch as a super-packet, or dropped if it cannot be cut again. `None` means that it is an ordinary packet,
+    /// or has just been made one, and that the caller must add it.
     #[inline]
-    fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, joined: CoalesceReport) -> Option<u32> {
+    fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, report: CoalesceReport) -> Option<u32> {
         let packet = &mut self.arena[start..start + usize::from(headers.total_len)];
         let is_oversized = packet.len() > self.mtu;
-        let segment = match (headers.transport, joined) {
-            (Transport::Tcp(_), CoalesceReport::NoNote | CoalesceReport::Never | CoalesceReport::Unknown)
+
+        let segment_bytes = match (headers.transport, report) {
+            // Neither a note nor the checksum field says that it was joined.
+            (Transport::Tcp(_), CoalesceReport::NotNoted | CoalesceReport::NoteMayBeLost | CoalesceReport::Unknown)
                 if !joined_by_kernel(packet, headers) =>
             {
                 return None;
             }
             // TCP can be segmented at any boundary.
             (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
-            (Transport::Udp(_), CoalesceReport::From(segment)) => segment,
-            // The sender's fast path left the checksum to a network card, and a virtual underlay has none.
-            (Transport::Udp(_), CoalesceReport::Never) if !is_oversized && joined_by_kernel(packet, headers) => {
+            (Transport::Udp(_), CoalesceReport::Joined(segment_bytes)) => segment_bytes,
+            // A single datagram that only looks joined: the sender's fast path left the checksum to a network card, and a
+            // virtual underlay has none. It is not cut, and gets its checksum below.
+            (Transport::Udp(_), CoalesceReport::NotNoted) if !is_oversized && joined_by_kernel(packet, headers) => {
                 usize::MAX
             }
+            // Joined datagrams whose boundaries are unknown. If forwarded, they would be answered with "too big", and their
+            // sender would shrink datagrams that already fit.
             (Transport::Udp(_), _)
                 if (is_oversized || joined_by_kernel(packet, headers)) && is_damaged(packet, headers) =>
             {
-                // If forwarded, it would be answered with "too big", and its sender would shrink datagrams that already
-                // fit.
                 self.shared.counters.add(PathDrop::UdpJoined, 1);
-                if joined == CoalesceReport::Unknown {
+                if report == CoalesceReport::Unknown {
                     self.shared.offload_faults.inseparable.note(self.shared.millis(Instant::now()));
                 }
                 return Some(1);
             }
             _ => return None,
         };
-        if headers.payload_len() > segment {
-            return Some(self.coalescer.push_joined(start, headers, peer.0, segment));
+        if headers.payload_len() > segment_bytes {
+            return Some(self.coalescer.push_joined(start, headers, peer.0, segment_bytes));
         }
-        // Short segments that fit one packet; the sum over the whole is right by chance or has to be written.
+
+        // The payload fits one segment, so this goes on as an ordinary packet, which needs a complete checksum.
         checksum::fill_transport(packet, headers);
         None
     }
 
-    /// Takes one message of a raw socket.
+    /// Checks and strips the outer headers of a raw socket's message, and copies the inner packet into the batch.
     fn take_raw(
         &mut self,
         context: &mut BatchContext<'_>,
         message: &SocketMessage<&[u8]>,
-        joined: CoalesceReport,
+        report: CoalesceReport,
         kind: RawSocketKind,
         joining: CoalesceMode,
     ) {
@@ -290,15 +355,19 @@ impl InboundReceiver {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        let (snapshot, now, RawSocketKind { family, protocol }) = (context.snapshot, context.now, kind);
+        let now = context.now;
+        let RawSocketKind { family, protocol } = kind;
         self.note_wait(message.waited, now);
-        // The sender must be a validated peer before anything is parsed. An IPv6 raw socket delivers only the payload.
+
+        // The sender must be a validated peer before anything is parsed.
         let source: IpAddr = message.from.ip();
-        let kind = if protocol == RawProtocol::Gre { Encapsulation::Gre } else { Encapsulation::Ipip };
-        let Some(index) = snapshot.by_source.get(&(source, kind)).copied() else {
+        let encapsulation = if protocol == RawProtocol::Gre { Encapsulation::Gre } else { Encapsulation::Ipip };
+        let Some(peer) = context.snapshot.by_source.get(&(source, encapsulation)).copied() else {
             self.shared.counters.add(PathDrop::UnknownSource, 1);
             return;
         };
+
+        // An IPv4 raw socket delivers the outer header too, and an IPv6 one only the payload.
         let (payload, tos) = match family {
             UnderlayFamily::V4 => match OuterHeader::parse_ipv4(message.bytes) {
                 Ok((outer, payload)) => (payload, outer.tos),
@@ -309,13 +378,15 @@ impl InboundReceiver {
             },
             UnderlayFamily::V6 => (message.bytes, message.tos),
         };
-        let Some(locked) = context.lock_peer(index, &self.shared.lock_waits) else { return };
-        if locked.path.accepts_plain != Some(kind) {
+
+        let Some(locked) = context.lock_peer(peer, &self.shared.lock_waits) else { return };
+        if locked.path.accepts_plain != Some(encapsulation) {
             self.shared.counters.add(PathDrop::WrongEncapsulation, 1);
             return;
         }
+
         let inner = match protocol {
-            RawProtocol::Gre => match strip_gre(payload, joined, &locked.path.gre, &mut locked.state.gre_received) {
+            RawProtocol::Gre => match strip_gre(payload, report, &locked.path.gre, &mut locked.state.gre_received) {
                 Ok(inner) => inner,
                 Err(reason) => {
                     self.shared.counters.add(reason, 1);
@@ -330,16 +401,19 @@ impl InboundReceiver {
                 payload
             }
         };
+
         let start = self.used;
         let Some(space) = self.arena.get_mut(start..start + inner.len()) else {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         };
         space.copy_from_slice(inner);
-        let (packets, len) = self.take_inner(start, inner.len(), index, tos, joining, ArrivalKind::Raw(joined));
-        self.used += len;
-        let (counters, now_ms) = (&locked.path.peer.counters, self.shared.millis(now));
-        counters.received(packets.into(), len as u64, now_ms);
+        let size = self.take_inner(start, inner.len(), peer, tos, joining, ArrivalKind::Raw(report));
+        self.used += size.len;
+
+        let counters = &locked.path.peer.counters;
+        let now_ms = self.shared.millis(now);
+        counters.received(size.packets.into(), size.len as u64, now_ms);
         counters.last_plain_ms.store(now_ms.max(1), Ordering::Relaxed);
     }
 }
@@ -347,13 +421,17 @@ impl InboundReceiver {
 /// Checks and removes a GRE header.
 fn strip_gre<'a>(
     packet: &'a [u8],
-    joined: CoalesceReport,
+    report: CoalesceReport,
     options: &GreOptions,
     received: &mut ReceiveSequence,
 ) -> Result<&'a [u8], PathDrop> {
-    let parsed =
-        if let CoalesceReport::From(_) = joined { GreHeader::parse_joined(packet) } else { GreHeader::parse(packet) };
+    let parsed = match report {
+        CoalesceReport::Joined(_) => GreHeader::parse_joined(packet),
+        _ => GreHeader::parse(packet),
+    };
     let (header, inner) = parsed.map_err(|_| PathDrop::GreHeader)?;
+
+    // The previous key stays valid for a few seconds after a change.
     let key_fits = header.key == options.key || (options.previous_key.is_some() && header.key == options.previous_key);
     if !key_fits {
         return Err(PathDrop::GreKey);
@@ -361,7 +439,8 @@ fn strip_gre<'a>(
     if header.checksum != options.checksum || header.check_payload(inner).is_err() {
         return Err(PathDrop::GreHeader);
     }
-    // As Linux receives: a missing or older number is refused, a surplus one ignored.
+
+    // As in Linux, a missing or older sequence number is refused, and one that was not asked for is ignored.
     if options.sequence {
         let sequence = header.sequence.ok_or(PathDrop::GreHeader)?;
         if !received.accept(sequence) {
@@ -376,86 +455,108 @@ impl Worker {
     pub(super) fn receive(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let joining = self.joining;
         let mut total = 0;
-        for i in 0..self.inbound.udp.len() {
-            if !self.inbound.ready.has(i) {
-                continue;
-            }
-            let fd = self.inbound.udp[i].as_raw_fd();
-            self.progress.begin_batch();
-            let InboundReceiver { udp_batch, arena, .. } = &mut self.inbound;
-            let (count, is_empty) = udp_batch.receive_into(fd, &mut arena[UDP_AT..]).unwrap_or((0, true));
-            let mut unsealer = Unsealer::new(&self.shared, &self.progress, BatchContext::new(snapshot, now));
-            for i in 0..count {
-                let Some(message) = self.inbound.udp_batch.locate(i) else { continue };
-                self.progress.begin_message(message.arrived);
-                self.inbound.take_udp(&mut unsealer, &message, joining, &mut self.transmitter);
-            }
-            drop(unsealer);
-            self.progress.end_batch();
 
-            if count > 0 {
-                self.deliver_batch(snapshot, now);
-                total += count;
-            }
-            if is_empty {
-                self.inbound.ready.clear(i);
+        for udp_index in 0..self.inbound.udp.len() {
+            if self.inbound.ready.has(udp_index) {
+                total += self.receive_udp(udp_index, snapshot, joining, now);
             }
         }
-        for i in 0..self.inbound.raw.len() {
-            let socket_index = self.inbound.udp.len() + i;
-            if !self.inbound.ready.has(socket_index) {
-                continue;
+        for raw_index in 0..self.inbound.raw.len() {
+            if self.inbound.ready.has(self.inbound.udp.len() + raw_index) {
+                total += self.receive_raw(raw_index, snapshot, joining, now);
             }
-            let (raw, _) = &self.inbound.raw[i];
-            let (fd, kind) = (raw.fd.as_raw_fd(), RawSocketKind { family: raw.family, protocol: raw.protocol });
-            let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
-            let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
-            if count > 0 {
-                let mut context = BatchContext::new(snapshot, now);
-                self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
-                for message in (0..count).filter_map(|i| batch.message(i)) {
-                    let sizes = self.inbound.raw[i].1.as_mut();
-                    let joined = sizes.map_or(CoalesceReport::Unknown, |sizes| match sizes.find(&message) {
-                        Some(segment) => CoalesceReport::From(segment),
-                        None if sizes.may_have_lost_note(&message) => CoalesceReport::NoNote,
-                        None => CoalesceReport::Never,
-                    });
-                    self.inbound.take_raw(&mut context, &message, joined, kind, joining);
-                }
-                context.unlock_peer();
-                self.deliver_batch(snapshot, now);
-                total += count;
-            }
-            if is_empty {
-                self.inbound.ready.clear(socket_index);
-            }
-            self.inbound.raw_batch = batch;
         }
         total
     }
 
-    /// Delivers a packet that the predecessor has opened.
+    /// Receives and delivers one batch from a UDP socket. Returns the number of messages.
+    #[inline]
+    fn receive_udp(&mut self, udp_index: usize, snapshot: &Snapshot, joining: CoalesceMode, now: Instant) -> usize {
+        let fd = self.inbound.udp[udp_index].as_raw_fd();
+        // The batch is announced first, so that a waiting worker always sees its datagrams either in the socket or here.
+        self.progress.begin_batch();
+        let InboundReceiver { udp_batch, arena, .. } = &mut self.inbound;
+        let (count, is_drained) = udp_batch.receive_into(fd, &mut arena[UDP_OFFSET..]).unwrap_or((0, true));
+
+        let mut unsealer = Unsealer::new(&self.shared, &self.progress, BatchContext::new(snapshot, now));
+        for i in 0..count {
+            let Some(message) = self.inbound.udp_batch.locate(i) else { continue };
+            self.progress.begin_message(message.arrived);
+            self.inbound.take_udp(&mut unsealer, &message, joining, &mut self.transmitter);
+        }
+        // This updates the last sender's counters and unlocks its peer.
+        drop(unsealer);
+        self.progress.end_batch();
+
+        if count > 0 {
+            self.deliver_batch(snapshot, now);
+        }
+        if is_drained {
+            self.inbound.ready.clear(udp_index);
+        }
+        count
+    }
+
+    /// Receives and delivers one batch from a raw socket. Returns the number of messages.
+    #[inline]
+    fn receive_raw(&mut self, raw_index: usize, snapshot: &Snapshot, joining: CoalesceMode, now: Instant) -> usize {
+        let socket = &self.inbound.raw[raw_index].socket;
+        let fd = socket.fd.as_raw_fd();
+        let kind = RawSocketKind { family: socket.family, protocol: socket.protocol };
+
+        // The batch is moved out, because its messages are borrowed while the receiver changes.
+        let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
+        let (count, is_drained) = batch.receive(fd).unwrap_or((0, true));
+
+        if count > 0 {
+            let mut context = BatchContext::new(snapshot, now);
+            if let Some(sizes) = &mut self.inbound.raw[raw_index].segment_sizes {
+                sizes.expect_more();
+            }
+            for message in (0..count).filter_map(|i| batch.message(i)) {
+                let report = CoalesceReport::of(&message, self.inbound.raw[raw_index].segment_sizes.as_mut());
+                self.inbound.take_raw(&mut context, &message, report, kind, joining);
+            }
+            context.unlock_peer();
+
+            self.deliver_batch(snapshot, now);
+        }
+
+        if is_drained {
+            let socket_index = self.inbound.udp.len() + raw_index;
+            self.inbound.ready.clear(socket_index);
+        }
+        self.inbound.raw_batch = batch;
+        count
+    }
+
+    /// Delivers a packet that the predecessor has opened during a take-over, as a batch of its own.
     pub(super) fn receive_opened(&mut self, peer: PeerIndex, tos: u8, packet: &[u8]) {
-        let (snapshot, now) = (self.shared.snapshot.load(), Instant::now());
-        let (Some(path), Some(space)) = (snapshot.peer(peer), self.inbound.arena.get_mut(..packet.len())) else {
-            return;
-        };
+        let snapshot = self.shared.snapshot.load();
+        let now = Instant::now();
+        let Some(path) = snapshot.peer(peer) else { return };
+        let Some(space) = self.inbound.arena.get_mut(..packet.len()) else { return };
+
         space.copy_from_slice(packet);
         path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
+
         self.refresh_services(now);
         self.inbound.take_inner(0, packet.len(), peer, tos, CoalesceMode::Off, ArrivalKind::sealed_by(&path.peer));
         self.deliver_batch(&snapshot, now);
         self.blocked = self.transmitter.flush();
     }
 
-    /// Decides and writes the packets and super-packets of a batch.
+    /// Decides and writes the packets and super-packets of a batch, and empties it.
     fn deliver_batch(&mut self, snapshot: &Snapshot, now: Instant) {
         let mut arena = std::mem::take(&mut self.inbound.arena);
         let coalescer = std::mem::take(&mut self.inbound.coalescer);
         let mut context = BatchContext::new(snapshot, now);
+
         for entry in coalescer.entries() {
             let mut packet = SuperPacket::joined(entry, &mut arena);
             let peer = PeerIndex(entry.tag);
+
+            // A spoke is a local client, so its packets are decided on the outbound path.
             if snapshot.tables.spoke(entry.headers.src) == Some(peer) {
                 if !self.ends_on_arrival(&context, peer, &packet) {
                     self.receive_from_spoke(&mut context, peer, &mut packet);
@@ -469,17 +570,21 @@ impl Worker {
             }
             self.carry_out(&mut context, &mut packet, verdict);
         }
+
         self.inbound.arena = arena;
         self.inbound.coalescer = coalescer;
         self.inbound.clear();
     }
 
-    /// Runs the checks that concern only packets that have just arrived, not those that waited for labels.
+    /// Consumes replies to probes and drops packets beyond their source's share. Returns whether the packet ends here.
+    ///
+    /// These checks concern only packets that have just arrived, not those that waited for labels.
     #[inline]
     fn ends_on_arrival(&mut self, context: &BatchContext<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
         if self.consume_probe(context, peer, packet) {
             return true;
         }
+
         let is_dropped = self.exceeds_share(packet.headers, context.now);
         if is_dropped {
             self.shared.counters.add(PathDrop::Share, packet.segmentation.segments.into());
@@ -488,33 +593,38 @@ impl Worker {
     }
 
     /// Whether to drop a packet because the worker is overloaded and its source has used up its share. TCP is exempt: its senders
-    /// get congestion signals and slow down.
+    /// get congestion signals and slow down. A packet that passes is charged to the share.
     fn exceeds_share(&mut self, headers: &Headers, now: Instant) -> bool {
         let key = QueueKey::of(headers);
         let InboundReceiver { shares, is_overloaded, .. } = &mut self.inbound;
         if *is_overloaded && headers.tcp().is_none() && shares.is_used_up(key, now) {
             return true;
         }
+
         shares.pass(key, usize::from(headers.total_len), now);
         false
     }
 
     /// Consumes the packet if it answers one of our probes or pings, and returns whether it did.
     fn consume_probe(&mut self, context: &BatchContext<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
-        let (snapshot, now, headers) = (context.snapshot, context.now, packet.headers);
+        let snapshot = context.snapshot;
+        let headers = packet.headers;
         let Some((id, sequence)) = probe::reply_ids(headers, packet.head()) else { return false };
         if !snapshot.tables.local.host.contains(&headers.dst) {
             return false;
         }
+
+        // Any other identifier belongs to a ping. If that is not the daemon's, the reply goes on to the host.
         if id != self.shared.probe_id {
-            return self.shared.pings.answered(id, sequence, now);
+            return self.shared.pings.answered(id, sequence, context.now);
         }
+
         let Some(path) = snapshot.peer(peer) else { return false };
         let mut probes = path.peer.probes.lock();
         if probe::is_of_path(headers) {
             probes.path.handle_answer(sequence);
         } else {
-            probes.answer(sequence, now);
+            probes.answer(sequence, context.now);
         }
         true
     }

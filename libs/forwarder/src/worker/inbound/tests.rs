@@ -44,7 +44,7 @@ fn take(worker: &mut Worker, snapshot: &Snapshot, datagrams: &[Vec<u8>]) {
     let (mut unsealer, mut at) =
         (Unsealer::new(&worker.shared, &worker.progress, BatchContext::new(snapshot, Instant::now())), 0);
     for datagram in datagrams {
-        worker.inbound.arena[UDP_AT + at..][..datagram.len()].copy_from_slice(datagram);
+        worker.inbound.arena[UDP_OFFSET + at..][..datagram.len()].copy_from_slice(datagram);
         let message = message(datagram.len(), at..at + datagram.len());
         worker.inbound.take_udp(&mut unsealer, &message, CoalesceMode::Tcp, &mut worker.transmitter);
         at += datagram.len();
@@ -108,7 +108,7 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     inbound.take_raw(
         &mut BatchContext::new(&snapshot, now),
         &message(bytes.len(), &bytes[..]),
-        CoalesceReport::NoNote,
+        CoalesceReport::NoteMayBeLost,
         kind,
         CoalesceMode::Tcp,
     );
