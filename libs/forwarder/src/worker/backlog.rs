@@ -13,7 +13,7 @@ use overlay_wire::packet::Headers;
 use super::buffers::{BufferPool, PooledPacket};
 use super::context::BatchContext;
 use super::outbound::DeviceRead;
-use super::{ENOUGH_BYTES, READS, Worker};
+use super::{BATCH_BYTES, BATCH_PACKETS, Worker};
 use crate::counters::PathDrop;
 use crate::device::SourceCredits;
 use crate::snapshot::Snapshot;
@@ -148,13 +148,13 @@ impl Worker {
     /// Reads from the device and sends one iteration's share. Returns how many packets and super-packets were read or sent.
     pub(super) fn serve_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let is_direct = !self.blocked && !self.backlog.is_behind && self.backlog.is_empty();
-        let read = match self.has_read_all {
+        let read = match self.is_device_drained {
             true => 0,
             false if is_direct => self.read_device(snapshot, now),
             false => self.read_ahead(now),
         };
         self.loop_counters.read += read as u64;
-        self.backlog.is_behind = read > 0 && !self.has_read_all;
+        self.backlog.is_behind = read > 0 && !self.is_device_drained;
         let sent = if is_direct || self.blocked { 0 } else { self.send_backlog(snapshot, now) };
         if !self.backlog.heavy_sources.is_empty() {
             self.backlog.throttle_heavy_sources(self.device.credits.as_deref(), now);
@@ -167,7 +167,7 @@ impl Worker {
         let (mut count, mut dropped) = (0, 0);
         while count < AHEAD_READS {
             match self.read_one(&mut buffer) {
-                DeviceRead::Packet(vnet, len) => {
+                DeviceRead::Packet { vnet, len } => {
                     self.backlog.push(&mut self.buffers, &mut buffer, len, vnet);
                     dropped += self.backlog.evict_excess(&mut self.buffers, now);
                 }
@@ -186,8 +186,8 @@ impl Worker {
     fn send_backlog(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let mut context = BatchContext::new(snapshot, now);
         let (mut count, mut bytes) = (0, 0);
-        while count < READS
-            && bytes < ENOUGH_BYTES
+        while count < BATCH_PACKETS
+            && bytes < BATCH_BYTES
             && let Some(QueuedPacket { mut packet, vnet, .. }) = self.backlog.pop()
         {
             (count, bytes) = (count + 1, bytes + packet.bytes().len());

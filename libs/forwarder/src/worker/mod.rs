@@ -1,15 +1,22 @@
-//! A worker: one thread that owns a TUN queue, its receive buffers and its part of the flow table, in both directions.
+//! A worker: one thread that owns a TUN queue and its sockets' buffers, and carries packets in both directions.
 //!
-//! In one iteration the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
-//! after the first iteration that finds nothing or leaves nothing to read. While packets
-//! follow each other closely, a sleep begins with `polling`.
+//! [`Worker::run`] repeats one iteration: it receives at most a batch from every socket, reads at most a batch from the device, and
+//! flushes. The worker sleeps once an iteration finds nothing or leaves nothing to read. While packets follow each other closely,
+//! a sleep begins with `polling`.
 //!
-//! `outbound` and `inbound` turn bytes into packets, and `verdict` decides each packet and carries out the result. A packet may
-//! wait in one of three queues:
+//! `outbound` and `inbound` turn bytes into packets, `verdict` decides each packet and carries out the result, and `transmit` and
+//! `deliver` send it to a peer or to the device. A packet may wait in one of three queues:
 //!
 //! - `backlog`: read from the device but not yet decided, while more arrives than can be sent or an underlay socket is full;
 //! - `pending`: waiting for the labels of an address;
 //! - `deferred`: accepted, but delayed by a rate limit.
+//!
+//! # Invariants
+//!
+//! - One iteration decides all its packets by one snapshot and one `now`. Commands are handled between iterations.
+//! - At most one peer is locked at a time, and it stays locked from one packet to the next (see `context`). A shard of the flow
+//!   tables may therefore be locked under a peer's lock, but never the other way round.
+//! - No peer is locked while the worker locks a lane's session, waits for another worker's batch, or sleeps.
 
 #![allow(unsafe_code)]
 
@@ -39,6 +46,7 @@ mod verdict;
 mod watch;
 
 use std::io::IoSlice;
+use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,30 +80,32 @@ use watch::EpollWatch;
 #[doc(hidden)]
 pub use crate::former_names::worker::*;
 
-/// An iteration stops reading after this many packets or bytes, because nothing is flushed until the iteration ends.
-const READS: usize = 64;
-const ENOUGH_BYTES: usize = 128 * 1024;
+/// A batch from the device ends after this many packets or bytes, because its packets wait for the flush that ends the iteration.
+const BATCH_PACKETS: usize = 64;
+const BATCH_BYTES: usize = 128 * 1024;
 /// Largest packet or super-packet.
 const MAX_PACKET: usize = 65_535;
 /// A busy worker does not poll, so after this many iterations it also reads the descriptors that were empty last time.
 const READ_ALL_EVERY: u32 = 2;
 /// Longest sleep: timers of the flow table run at least this often.
-const SLEEP: Duration = Duration::from_secs(5);
+const MAX_SLEEP: Duration = Duration::from_secs(5);
 /// The shortest interval between sweeps for expired flows. A sweep visits thousands of flows, under locks that all workers take.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Longest sleep while packets wait for labels.
 const PENDING_SLEEP: Duration = Duration::from_millis(100);
-/// Longest sleep while containers are throttled: their packets may go to another worker, and they still need new credit.
+/// Longest sleep while containers are throttled: their packets may go to another worker, and they still need new credit. It also
+/// applies while changed services wait for their check.
 const THROTTLED_SLEEP: Duration = Duration::from_millis(10);
-/// How often connections through virtual addresses are checked when the services have not changed; some end by a timeout.
+/// The interval between checks for orphans, the connections whose instance is gone. Some end by a timeout, so the check also runs
+/// when the services have not changed.
 const ORPHAN_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// After a check, changed services wait this many times as long as it took. A large cluster changes them all the time, and each
-/// check is a pass over all connections.
+/// Changed services start a new check only after a pause of this many times the last one's duration. A large cluster changes them
+/// all the time, and each check is a pass over all connections.
 const ORPHAN_CHECK_PAUSE_FACTOR: u32 = 9;
-/// How often a lost device is tried again.
+/// The interval between attempts to reopen a lost device.
 const REOPEN_EVERY: Duration = Duration::from_millis(100);
 
-/// A socket for one of the plain protocols.
+/// A socket that receives GRE or IPIP.
 #[derive(Clone, Debug)]
 pub struct RawSocket {
     /// The socket.
@@ -104,7 +114,7 @@ pub struct RawSocket {
     pub family: UnderlayFamily,
     /// The protocol.
     pub protocol: RawProtocol,
-    /// The socket that tells which of its packets were joined, where the kernel allows one.
+    /// A second socket that reports which packets the kernel has joined, if the kernel supports that.
     pub notes: Option<Arc<OwnedFd>>,
 }
 
@@ -123,10 +133,12 @@ pub struct Worker {
     index: QueueIndex,
     shared: SharedRef,
     device: DeviceConfig,
+    /// `None` while the device is lost. It is tried again at `reopen_at`.
     queue: Option<TunQueue>,
     reopen_at: Instant,
     engine: Engine,
     commands: Receiver<WorkerCommand>,
+    /// An eventfd that is readable when a command waits.
     wake: OwnedFd,
     watch: EpollWatch,
     transmitter: Transmitter,
@@ -136,39 +148,47 @@ pub struct Worker {
     backlog: Backlog,
     buffers: BufferPool,
     load: LoadMeter,
+
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
-    /// The kinds of packet that may be written to the device joined, in this iteration.
+    /// The kinds of super-packet that may be written to the device whole, in this iteration.
     joining: CoalesceMode,
-    /// A super-packet that is being cut for the device, and one of its segments.
+    /// A contiguous copy of a super-packet, and one of its segments while it is cut for the device.
     gathered: Vec<u8>,
     segment_buffer: Vec<u8>,
     spoke_buffers: SpokeBuffers,
+    /// The engine's reply to the packet that was decided last.
     reply: ReplyBuffer,
-    /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/internals/performance.md has what fills it).
+
+    /// An underlay socket is full. All peers share it, so packets from the device wait in the backlog meanwhile
+    /// (docs/internals/performance.md has what fills it).
     blocked: bool,
-    /// Whether the device was empty when it was read last.
-    has_read_all: bool,
+    /// Whether the device is known to be empty. It is not read while this is set.
+    is_device_drained: bool,
+    /// The time of the last sweep for expired flows.
     expired_at: Instant,
     decisions: DecisionPacer,
     listen_port: u16,
     loop_counters: LoopCounters,
+
     pending: PendingQueue<PendingPacket>,
     /// The revision of the tables with which the pending packets were last decided.
     pending_revision: u64,
+
     /// The services as they were when this iteration began.
     services: Arc<ServiceTable>,
-    /// The shard of the translator to check next, while a check is under way.
+    /// The shard of the translator to check next, while a check for orphans is under way.
     orphan_check_shard: Option<usize>,
-    /// When the last check began.
+    /// The start of the last check.
     orphans_checked_at: Instant,
-    /// Whether the services have changed since then, and the earliest time at which that starts the next check.
+    /// Whether the services have changed since then. Only the first worker sets this.
     services_changed: bool,
+    /// The earliest time at which changed services start the next check.
     next_orphan_check: Instant,
     unchecked_sweep: UncheckedSweep,
-    /// SYNs that an instance refused, to be sent to another one, first fragments that the translator has released, and errors in
-    /// the name of spokes.
-    connects: Vec<Box<[u8]>>,
+    /// Packets that came up while another was handled, and are injected after the batch: SYNs to retry at another instance,
+    /// resets, first fragments that the translator has released, and errors in the name of spokes.
+    to_inject: Vec<Box<[u8]>>,
 }
 
 /// The arguments of [`Worker::new`].
@@ -180,13 +200,13 @@ pub struct WorkerParts {
     pub queue: TunQueue,
     /// Filter and flow table.
     pub engine: Engine,
-    /// From the control side.
+    /// The commands from the daemon.
     pub commands: Receiver<WorkerCommand>,
     /// Readable when a command waits (an eventfd).
     pub wake: OwnedFd,
-    /// To receive with.
+    /// The sockets to receive from.
     pub receive: ReceiveSockets,
-    /// To send with.
+    /// The sockets to send with.
     pub send: SendSockets,
     /// Our UDP port.
     pub listen_port: u16,
@@ -200,6 +220,7 @@ impl Worker {
     pub fn new(shared: SharedRef, parts: WorkerParts) -> std::io::Result<Self> {
         let now = Instant::now();
         let inbound = InboundReceiver::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()));
+
         Ok(Self {
             transmitter: Transmitter::new(shared.clone(), parts.queue.index(), &parts.send),
             watch: EpollWatch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
@@ -225,7 +246,7 @@ impl Worker {
             spoke_buffers: SpokeBuffers::default(),
             reply: ReplyBuffer::new(),
             blocked: false,
-            has_read_all: false,
+            is_device_drained: false,
             expired_at: now,
             decisions: DecisionPacer::default(),
             listen_port: parts.listen_port,
@@ -238,39 +259,45 @@ impl Worker {
             services_changed: false,
             next_orphan_check: now,
             unchecked_sweep: UncheckedSweep::default(),
-            connects: Vec::new(),
+            to_inject: Vec::new(),
         })
     }
 
-    /// Lets it keep pace with the other workers of the same UDP port.
+    /// Lets the worker keep pace with the other workers of the same UDP port.
     #[must_use]
     pub fn with_progress(self, progress: ReceiveProgress) -> Self {
         Self { progress, ..self }
     }
 
-    /// Runs until it is stopped.
+    /// Carries packets until a command stops the worker.
     pub fn run(mut self) {
-        let mut busy = 0u32;
+        let mut busy_iterations = 0u32;
         loop {
             let now = Instant::now();
             let work = self.run_once(now);
+
             // After an iteration that drained its descriptors, one call to epoll costs less than reading each again.
-            let is_done = work == 0 || self.has_read_everything(now);
-            if is_done && self.orphan_check_shard.is_none() && self.backlog.is_empty() || self.blocked {
+            let is_drained = work == 0 || self.has_read_everything(now);
+            let is_idle = is_drained && self.orphan_check_shard.is_none() && self.backlog.is_empty();
+            // A blocked worker has work left, but must wait until the full socket is writable.
+            if is_idle || self.blocked {
                 self.loop_counters.sleeps += 1;
                 self.sleep(now);
-                busy = 0;
+                busy_iterations = 0;
             } else {
-                busy = busy.wrapping_add(1);
-                if busy.is_multiple_of(READ_ALL_EVERY) {
-                    (self.inbound.ready, self.has_read_all) = (ReadySockets::ALL, false);
+                busy_iterations = busy_iterations.wrapping_add(1);
+                if busy_iterations.is_multiple_of(READ_ALL_EVERY) {
+                    self.inbound.ready = ReadySockets::ALL;
+                    self.is_device_drained = false;
                 }
             }
+
             while let Ok(command) = self.commands.try_recv() {
-                if !self.handle_command(command) {
+                if self.handle_command(command).is_break() {
                     return;
                 }
             }
+
             if self.queue.is_none() {
                 self.reopen();
             }
@@ -284,30 +311,35 @@ impl Worker {
         self.watch.polling.limit = snapshot.poll;
         self.refresh_services(now);
         self.choose_joining(now);
+
         // Deferred packets go before those that arrive now.
         let deferred = self.send_deferred(&snapshot, now);
         let received = self.receive(&snapshot, now);
         let carried = self.serve_device(&snapshot, now);
         let work = deferred + received + carried;
+
         if !self.pending.is_empty() {
             self.retry_pending(&snapshot, now);
         }
-        if !self.connects.is_empty() {
-            self.retry_connects(&snapshot, now);
+        if !self.to_inject.is_empty() {
+            self.inject_queued(&snapshot, now);
         }
-        if let Some(part) = self.orphan_check_shard {
-            self.end_orphaned_flows(&snapshot, part, now);
+        if let Some(shard) = self.orphan_check_shard {
+            self.end_orphaned_flows(&snapshot, shard, now);
         }
         if self.is_first() {
             self.close_unchecked_connections(&snapshot, now);
         }
+
         self.report_new_flows();
         self.loop_counters.turns += 1;
         self.loop_counters.received += received as u64;
+
         self.blocked = self.transmitter.flush();
         if !self.blocked {
             self.deferred.resume();
         }
+
         self.follow_load(now);
         self.expire(now);
         self.report_rules(now);
@@ -317,6 +349,7 @@ impl Worker {
         if self.engine.has_offers() {
             self.shared.offers.push(self.engine.take_offers());
         }
+
         work
     }
 
@@ -345,6 +378,7 @@ impl Worker {
         if now.saturating_duration_since(self.expired_at) < EXPIRE_EVERY {
             return;
         }
+
         self.expired_at = now;
         self.engine.expire(now);
         if !self.shared.translator.is_empty() {
@@ -354,37 +388,58 @@ impl Worker {
 
     /// Whether the device and the sockets were empty when they were read last, and no deferred packet is due.
     fn has_read_everything(&self, now: Instant) -> bool {
-        self.has_read_all && self.inbound.ready == ReadySockets::NONE && !self.deferred.is_due(now)
+        self.is_device_drained && self.inbound.ready == ReadySockets::NONE && !self.deferred.is_due(now)
     }
 
-    /// Sleeps until a descriptor is ready, and records which. `now` is when the last iteration began.
+    /// Sleeps until a descriptor is ready or a timer is due, and records which descriptors to read. `now` is when the last
+    /// iteration began.
     fn sleep(&mut self, now: Instant) {
-        let longest = match (&self.queue, self.pending.is_empty()) {
-            (None, _) => REOPEN_EVERY,
-            (Some(_), false) => PENDING_SLEEP,
-            (Some(_), true) if self.backlog.has_heavy_sources() || self.services_changed => THROTTLED_SLEEP,
-            (Some(_), true) if self.is_first() && !self.shared.translator.is_empty() => ORPHAN_CHECK_EVERY,
-            (Some(_), true) => SLEEP,
-        };
-        let longest = self.decisions.timeout(now).map_or(longest, |timeout| timeout.min(longest));
-        // Sleeps end with a whole millisecond, and not before the time.
-        let until = |due: Instant| due.saturating_duration_since(now) + Duration::from_millis(1);
-        let longest = self.engine.sightings_due_at().map_or(longest, |due| until(due).min(longest));
-        let longest = self.unchecked_sweep.poll_timeout().map_or(longest, |due| until(due).min(longest));
-        let next = self.deferred.next();
-        let next = next.map(|next| next.saturating_duration_since(Instant::now()));
-        let device = self.queue.as_ref().map(TunQueue::raw_fd);
-        let longest = next.map_or(longest, |next| next.min(longest));
-        let woken = self.watch.sleep(device, self.transmitter.blocked_sockets(), longest, next.is_some());
-        if woken.by_command {
-            drain(self.wake.as_raw_fd());
+        let mut timeout = self.upkeep_timeout(now);
+        // Only deferred packets need a wake-up that is finer than a millisecond, and so a fresh reading of the clock.
+        let next_deferred = self.deferred.next();
+        if let Some(due) = next_deferred {
+            timeout = timeout.min(due.saturating_duration_since(Instant::now()));
         }
-        self.has_read_all = !woken.by_device;
+
+        let device = self.queue.as_ref().map(TunQueue::raw_fd);
+        let woken = self.watch.sleep(device, self.transmitter.blocked_sockets(), timeout, next_deferred.is_some());
+
+        if woken.by_command {
+            reset_eventfd(self.wake.as_raw_fd());
+        }
+        self.is_device_drained = !woken.by_device;
         self.inbound.ready = woken.sockets;
     }
 
-    /// Handles one command. Returns false if the worker is to stop.
-    fn handle_command(&mut self, command: WorkerCommand) -> bool {
+    /// The longest sleep that the timers allow, apart from that of the deferred packets.
+    #[inline]
+    fn upkeep_timeout(&self, now: Instant) -> Duration {
+        let mut timeout = if self.queue.is_none() {
+            REOPEN_EVERY
+        } else if !self.pending.is_empty() {
+            PENDING_SLEEP
+        } else if self.backlog.has_heavy_sources() || self.services_changed {
+            THROTTLED_SLEEP
+        } else if self.is_first() && !self.shared.translator.is_empty() {
+            ORPHAN_CHECK_EVERY
+        } else {
+            MAX_SLEEP
+        };
+
+        if let Some(until_report) = self.decisions.timeout(now) {
+            timeout = timeout.min(until_report);
+        }
+        if let Some(due) = self.engine.sightings_due_at() {
+            timeout = timeout.min(timeout_until(due, now));
+        }
+        if let Some(due) = self.unchecked_sweep.poll_timeout() {
+            timeout = timeout.min(timeout_until(due, now));
+        }
+        timeout
+    }
+
+    /// Handles one command, and breaks if the worker is to stop.
+    fn handle_command(&mut self, command: WorkerCommand) -> ControlFlow<()> {
         match command {
             WorkerCommand::Inject(mut packet) => {
                 let shared = self.shared.clone();
@@ -403,36 +458,41 @@ impl Worker {
             }
             // Waking up is enough: the next iteration sees the new tables.
             WorkerCommand::TablesChanged => {}
-            WorkerCommand::Counters(answer) => {
-                let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.loop_counters });
+            WorkerCommand::Counters(reply_to) => {
+                let _ =
+                    reply_to.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.loop_counters });
             }
             WorkerCommand::Opened { peer, tos, packet } => self.receive_opened(peer, tos, &packet),
             WorkerCommand::Pending { peer, description } => self.take_pending_over(peer, description),
             WorkerCommand::HandOver(done) => {
                 self.hand_over(&done);
-                return false;
+                return ControlFlow::Break(());
             }
             WorkerCommand::Stop { remove_device } => {
-                if let (true, Some(queue)) = (remove_device, &self.queue)
+                if remove_device
+                    && let Some(queue) = &self.queue
                     && let Err(error) = clear_persistence(queue)
                 {
                     tracing::warn!(cause = %error, "the TUN device stays");
                 }
-                return false;
+                return ControlFlow::Break(());
             }
         }
-        true
+        ControlFlow::Continue(())
     }
 
+    /// Reports the decisions of rules with `log` or `audit`, if a report is due.
     fn report_rules(&mut self, now: Instant) {
         let due = self.decisions.due(now, |events| self.engine.take_rule_events(events));
         let Some((events, suppressed)) = due else { return };
+
         let decisions = events.len() as u64 + suppressed;
         if self.shared.events.try_send(WorkerEvent::Rules(events, suppressed)).is_err() {
             self.decisions.note_lost(decisions);
         }
     }
 
+    /// Closes the queue of a device that has vanished. The loop then tries to reopen it.
     fn device_lost(&mut self) {
         if self.queue.take().is_some() {
             self.watch.forget_device();
@@ -457,6 +517,7 @@ impl Worker {
         if now < self.reopen_at {
             return;
         }
+
         self.reopen_at = now + REOPEN_EVERY;
         if let Ok(queue) = TunQueue::open(&self.device, self.index) {
             self.queue = Some(queue);
@@ -471,7 +532,13 @@ impl std::fmt::Debug for Worker {
     }
 }
 
-fn drain(fd: RawFd) {
+/// The timeout for a sleep that must not end before `due`. Timeouts are rounded down to whole milliseconds, so it adds one.
+#[inline]
+fn timeout_until(due: Instant, now: Instant) -> Duration {
+    due.saturating_duration_since(now) + Duration::from_millis(1)
+}
+
+fn reset_eventfd(fd: RawFd) {
     let mut count = [0u8; 8];
     // SAFETY: an eventfd read writes eight bytes.
     unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) };

@@ -1,4 +1,7 @@
-//! From the TUN to the peers: read, parse once, decide once, cut, encapsulate.
+//! The outbound path, from the TUN up to the verdict: read, parse, check the offloads, translate and decide.
+//!
+//! A super-packet passes each stage once, as a whole. A container may have written its virtio-net header, so that is checked
+//! against the packet before anything relies on it.
 
 use std::io;
 use std::time::Instant;
@@ -10,7 +13,7 @@ use overlay_wire::packet::{Headers, Transport};
 
 use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::{ENOUGH_BYTES, MAX_PACKET, READS, Worker};
+use super::{BATCH_BYTES, BATCH_PACKETS, MAX_PACKET, Worker};
 use crate::counters::PathDrop;
 use crate::device;
 use crate::shared::WorkerEvent;
@@ -18,11 +21,11 @@ use crate::snapshot::Snapshot;
 
 /// The result of one read from the device.
 pub(super) enum DeviceRead {
-    /// A packet or super-packet, and its length.
-    Packet(VnetHeader, usize),
-    /// One that cannot be used; it is counted.
+    /// A packet or super-packet of `len` bytes, and its virtio-net header.
+    Packet { vnet: VnetHeader, len: usize },
+    /// A packet with an invalid virtio-net header. Its drop has been counted.
     Unusable,
-    /// None is left, or the device is gone.
+    /// The device is empty or gone.
     Nothing,
 }
 
@@ -31,7 +34,7 @@ impl Worker {
     pub(super) fn read_one(&mut self, buffer: &mut [u8]) -> DeviceRead {
         let Some(queue) = &self.queue else { return DeviceRead::Nothing };
         match queue.read(&mut buffer[..MAX_PACKET]) {
-            Ok((vnet, len)) => DeviceRead::Packet(vnet, len),
+            Ok((vnet, len)) => DeviceRead::Packet { vnet, len },
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.shared.counters.add(PathDrop::Offload, 1);
                 DeviceRead::Unusable
@@ -40,7 +43,7 @@ impl Worker {
                 if device::vanished(&error) {
                     self.device_lost();
                 }
-                self.has_read_all = true;
+                self.is_device_drained = true;
                 DeviceRead::Nothing
             }
         }
@@ -50,10 +53,12 @@ impl Worker {
     pub(super) fn read_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let mut buffer = std::mem::take(&mut self.read_buffer);
         let mut context = BatchContext::new(snapshot, now);
-        let (mut count, mut bytes) = (0, 0);
-        while count < READS && bytes < ENOUGH_BYTES {
+
+        let mut count = 0;
+        let mut bytes = 0;
+        while count < BATCH_PACKETS && bytes < BATCH_BYTES {
             match self.read_one(&mut buffer) {
-                DeviceRead::Packet(vnet, len) => {
+                DeviceRead::Packet { vnet, len } => {
                     bytes += len;
                     self.outbound(&mut context, &mut buffer[..len], vnet);
                 }
@@ -62,18 +67,19 @@ impl Worker {
             }
             count += 1;
         }
+
         self.read_buffer = buffer;
         count
     }
 
-    /// Handles a packet that the daemon made as if it had been read from the device.
+    /// Sends a packet that the daemon has made, as if a local client had sent it.
     pub(super) fn inject(&mut self, snapshot: &Snapshot, packet: &mut [u8], now: Instant) {
         let mut context = BatchContext::new(snapshot, now);
         context.may_leave_main_session = false;
         self.send_for_client(&mut context, packet, VnetHeader::default());
     }
 
-    /// Takes a packet through all stages that did not come from the device, and so may have a spoke's source.
+    /// Takes a packet from a spoke or from the daemon through all stages. Unlike one from the device, it may have a spoke's source.
     pub(super) fn send_for_client(&mut self, context: &mut BatchContext<'_>, bytes: &mut [u8], vnet: VnetHeader) {
         match Headers::parse(bytes) {
             Ok(headers) => self.translate_and_decide(context, bytes, &headers, vnet),
@@ -90,18 +96,23 @@ impl Worker {
                 return self.capture_malformed(context, bytes, verdict);
             }
         };
+
         if self.is_own_datagram(context.snapshot, &headers) {
             self.shared.counters.add(PathDrop::Loop, 1);
             let _ = self.shared.events.try_send(WorkerEvent::Loop);
             return;
         }
+
+        // A spoke's packets arrive through its tunnel, so one from the device is forged.
         if context.snapshot.tables.spoke(headers.src).is_some() {
             self.engine.count_drop(DropReason::SpoofedSource, 1);
             return self.engine.note_drop(&headers, DropReason::SpoofedSource, context.now);
         }
+
         self.translate_and_decide(context, bytes, &headers, vnet);
     }
 
+    /// Runs the stages that follow parsing, and carries out the verdict.
     fn translate_and_decide(
         &mut self,
         context: &mut BatchContext<'_>,
@@ -110,6 +121,7 @@ impl Worker {
         vnet: VnetHeader,
     ) {
         let Some(segmentation) = self.check_offload(bytes, headers, &vnet) else { return };
+
         let translated;
         let mut packet = SuperPacket::contiguous(PacketOrigin::Tun, bytes, headers, segmentation);
         if self.services.may_translate() {
@@ -117,6 +129,7 @@ impl Worker {
             translated = headers;
             packet.headers = &translated;
         }
+
         let verdict = self.decide(context, &mut packet);
         self.carry_out(context, &mut packet, verdict);
     }
@@ -137,23 +150,27 @@ impl Worker {
                 self.shared.counters.add(PathDrop::Offload, 1);
                 return None;
             };
-            let vnet = VnetHeader { needs_checksum: vnet.needs_checksum, ..segments.whole().1 };
+            let (_, rebuilt) = segments.whole();
+            let vnet = VnetHeader { needs_checksum: vnet.needs_checksum, ..rebuilt };
             return Some(Segmentation { vnet, segment_len: segments.segment_len(), segments: segments.count() as u32 });
         }
+
         if vnet.needs_checksum && complete_checksum(packet, headers, vnet).is_err() {
             self.engine.count_drop(DropReason::Malformed, 1);
             return None;
         }
+
         // The kernel vouches for packets that it joined or whose checksum it left to us; the others are verified.
         if !vnet.needs_checksum && is_damaged(packet, headers) {
             self.shared.counters.add(PathDrop::Checksum, 1);
             return None;
         }
+
         Some(Segmentation::single(headers))
     }
 
-    /// Whether the packet is a datagram of our own underlay socket: sent from our port with our overlay address, as the
-    /// kernel does when the rule that keeps marked sockets out of the overlay is gone.
+    /// Whether the packet comes from our own underlay socket: it has our port and our overlay address. The kernel routes such
+    /// datagrams into the TUN if the rule that keeps marked sockets out of the overlay is gone.
     fn is_own_datagram(&self, snapshot: &Snapshot, headers: &Headers) -> bool {
         matches!(headers.transport, Transport::Udp(udp) if udp.src_port == self.listen_port)
             && snapshot.tables.local.host.contains(&headers.src)

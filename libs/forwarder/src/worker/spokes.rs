@@ -104,7 +104,7 @@ impl Worker {
         let mut error = [0; ReplyBuffer::CAPACITY];
         let len = icmp::build_too_big(packet, headers, headers.dst, mtu.get(), &mut error);
         if len > 0 {
-            self.connects.push(error[..len].into());
+            self.to_inject.push(error[..len].into());
         }
     }
 }

@@ -25,8 +25,9 @@ impl Worker {
     pub(super) fn hand_over(&mut self, done: &Sender<()>) {
         let began = Instant::now();
         self.progress.stop();
-        (self.inbound.ready, self.has_read_all) = (ReadySockets::NONE, true);
-        while (self.blocked || !self.backlog.is_empty() || !self.connects.is_empty())
+        self.inbound.ready = ReadySockets::NONE;
+        self.is_device_drained = true;
+        while (self.blocked || !self.backlog.is_empty() || !self.to_inject.is_empty())
             && began.elapsed() < BACKLOG_WITHIN
         {
             self.run_once(Instant::now());

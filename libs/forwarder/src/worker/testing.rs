@@ -97,7 +97,8 @@ impl Worker {
     /// Runs iterations until nothing is left to read.
     pub(crate) fn drain(&mut self, now: Instant) {
         loop {
-            (self.inbound.ready, self.has_read_all) = (ReadySockets::ALL, false);
+            self.inbound.ready = ReadySockets::ALL;
+            self.is_device_drained = false;
             if self.run_once(now) == 0 {
                 return;
             }

@@ -25,7 +25,7 @@ fn snapshot_is_released_before_a_sleep() {
         assert_eq!(written(&device), 7);
         // The worker is in the one iteration that this takes, or asleep after it, and nothing wakes it.
         let before = shared.snapshot.swap(Arc::default());
-        let until = Instant::now() + SLEEP / 2;
+        let until = Instant::now() + MAX_SLEEP / 2;
         while Arc::strong_count(&before) > 1 && Instant::now() < until {
             std::thread::yield_now();
         }

@@ -100,7 +100,7 @@ impl Worker {
             ForwardOutcome::Direct => return Some(*headers),
             ForwardOutcome::Translated => {
                 if let Some(first) = self.shared.translator.take_first_fragment(headers) {
-                    self.connects.push(first);
+                    self.to_inject.push(first);
                 }
                 return Headers::parse(bytes).ok();
             }
@@ -185,11 +185,11 @@ impl Worker {
                 false
             }
             BackwardOutcome::Retry(syn) => {
-                self.connects.push(syn);
+                self.to_inject.push(syn);
                 false
             }
             BackwardOutcome::Turned { reset, syn } => {
-                self.connects.extend(syn.into_iter().chain([reset]));
+                self.to_inject.extend(syn.into_iter().chain([reset]));
                 false
             }
             BackwardOutcome::Refused(reason) => {
@@ -251,10 +251,10 @@ impl Worker {
         }
     }
 
-    /// Sends the SYNs that an instance refused again; the translator has chosen another instance for each.
-    pub(super) fn retry_connects(&mut self, snapshot: &Snapshot, now: Instant) {
-        while let Some(mut syn) = self.connects.pop() {
-            self.inject(snapshot, &mut syn, now);
+    /// Injects the packets that were queued during the batch, and any that those add.
+    pub(super) fn inject_queued(&mut self, snapshot: &Snapshot, now: Instant) {
+        while let Some(mut packet) = self.to_inject.pop() {
+            self.inject(snapshot, &mut packet, now);
         }
     }
 
