@@ -1,8 +1,13 @@
 //! One-pass parse of an inner IP packet into a small value.
 //!
-//! [`Headers`] is `Copy` and borrows nothing: it is made once per packet (or super-packet) and every later stage reads
-//! it instead of the bytes. Lengths are checked here and nowhere else: `total_len <= packet.len()`, `l4_offset <=
-//! total_len`, and the whole TCP, UDP, SCTP or ICMP header lies inside `total_len` whenever [`Transport`] says so.
+//! [`Headers`] is `Copy` and borrows nothing. It is made once per packet or super-packet, and every later stage reads
+//! it instead of the bytes. Those stages rely on three invariants that [`Headers::parse`] establishes:
+//!
+//! - `total_len <= packet.len()`.
+//! - `l4_offset <= total_len`.
+//! - If [`Transport`] holds a TCP, UDP, SCTP or ICMP header, that whole header lies within `total_len`.
+//!
+//! The parser verifies no checksums. It reports options and source routes, and leaves it to the caller to refuse them.
 //!
 //! Follows RFC 791 and RFC 1858 (IPv4 and its fragments), RFC 8200 and RFC 7112 (IPv6 and its header chain), RFC 9293
 //! (TCP), RFC 768 (UDP), RFC 9260 (SCTP), RFC 792 and RFC 4443 (ICMP).
@@ -86,7 +91,18 @@ pub const MAX_EXTENSION_HEADERS: usize = 8;
 /// Most bytes of IPv6 extension headers accepted in one packet.
 pub const MAX_EXTENSION_BYTES: usize = 256;
 
-/// Where a fragment lies in its datagram.
+// The 16-bit field that holds IPv4's flags and fragment offset (RFC 791, section 3.1).
+const IPV4_DONT_FRAGMENT: u16 = 0x4000;
+const IPV4_MORE_FRAGMENTS: u16 = 0x2000;
+const IPV4_FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
+
+// IPv4 option types (RFC 791, section 3.1).
+const OPTION_END_OF_LIST: u8 = 0;
+const OPTION_NO_OPERATION: u8 = 1;
+const OPTION_LOOSE_SOURCE_ROUTE: u8 = 0x83;
+const OPTION_STRICT_SOURCE_ROUTE: u8 = 0x89;
+
+/// The position of a fragment in its datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct FragmentInfo {
     /// Identification: 16 bits in IPv4, 32 in IPv6.
@@ -126,7 +142,7 @@ pub struct Headers {
     pub transport: Transport,
 }
 
-/// Why a packet could not be parsed.
+/// The reason why a packet could not be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// No bytes at all.
@@ -143,7 +159,7 @@ pub enum ParseError {
         /// Bytes available.
         available: u16,
     },
-    /// The IPv4 header length field is below five words or beyond the packet.
+    /// The IPv4 header length field is below five words.
     #[error("IPv4 header length of {0} bytes is invalid")]
     Ipv4HeaderLength(u8),
     /// The length field claims more than was received, less than the header, or more than 65,535 bytes.
@@ -162,7 +178,7 @@ pub enum ParseError {
         /// Its offset in the packet.
         offset: u8,
     },
-    /// The fragment's end lies beyond 65,535 bytes, or a fragment other than the last is not a multiple of eight.
+    /// The fragment is empty, ends beyond 65,535 bytes, or is not the last and has a length that eight does not divide.
     #[error("fragment at offset {offset_bytes} with {len} bytes is invalid")]
     Fragment {
         /// The offset in the datagram.
@@ -241,29 +257,37 @@ impl Headers {
     #[inline(always)]
     fn parse_ipv4(packet: &[u8]) -> Result<Self, ParseError> {
         let Some(fixed) = packet.first_chunk::<IPV4_HEADER_LEN>() else {
-            return Err(ParseError::IpHeaderCut { needed: 20, available: clip(packet.len()) });
+            return Err(ParseError::IpHeaderCut { needed: 20, available: saturate_u16(packet.len()) });
         };
+
         let header_len = (fixed[0] & 0x0f) * 4;
         if header_len < 20 {
             return Err(ParseError::Ipv4HeaderLength(header_len));
         }
+
         let total_len = u16::from_be_bytes([fixed[2], fixed[3]]);
         if usize::from(total_len) > packet.len() || total_len < u16::from(header_len) {
-            return Err(ParseError::TotalLength { claimed: total_len.into(), available: clip32(packet.len()) });
+            return Err(ParseError::TotalLength { claimed: total_len.into(), available: saturate_u32(packet.len()) });
         }
+
         let has_options = header_len > 20;
         let has_source_route = has_options && ipv4_options_hold_source_route(packet, header_len)?;
-        let word = u16::from_be_bytes([fixed[6], fixed[7]]);
+
+        let flags_and_offset = u16::from_be_bytes([fixed[6], fixed[7]]);
         let payload_len = total_len - u16::from(header_len);
-        let fragment = if word & 0x3fff == 0 {
+        let fragment = if flags_and_offset & (IPV4_MORE_FRAGMENTS | IPV4_FRAGMENT_OFFSET_MASK) == 0 {
             None
         } else {
             let id = u16::from_be_bytes([fixed[4], fixed[5]]);
-            Some(FragmentInfo::checked(id.into(), (word & 0x1fff) * 8, word & 0x2000 != 0, payload_len)?)
+            let offset_bytes = (flags_and_offset & IPV4_FRAGMENT_OFFSET_MASK) * 8;
+            let more = flags_and_offset & IPV4_MORE_FRAGMENTS != 0;
+            Some(FragmentInfo::checked(id.into(), offset_bytes, more, payload_len)?)
         };
+
         let protocol = fixed[9];
         let l4_offset = u16::from(header_len);
         let transport = Transport::parse(packet, protocol, l4_offset, total_len, fragment, IpVersion::V4)?;
+
         Ok(Self {
             src: IpAddr::V4(Ipv4Addr::new(fixed[12], fixed[13], fixed[14], fixed[15])),
             dst: IpAddr::V4(Ipv4Addr::new(fixed[16], fixed[17], fixed[18], fixed[19])),
@@ -272,7 +296,7 @@ impl Headers {
             total_len,
             ttl: fixed[8],
             tos: fixed[1],
-            dont_fragment: word & 0x4000 != 0,
+            dont_fragment: flags_and_offset & IPV4_DONT_FRAGMENT != 0,
             fragment,
             has_source_route,
             has_options,
@@ -283,16 +307,20 @@ impl Headers {
     #[inline(always)]
     fn parse_ipv6(packet: &[u8]) -> Result<Self, ParseError> {
         let Some(fixed) = packet.first_chunk::<IPV6_HEADER_LEN>() else {
-            return Err(ParseError::IpHeaderCut { needed: 40, available: clip(packet.len()) });
+            return Err(ParseError::IpHeaderCut { needed: 40, available: saturate_u16(packet.len()) });
         };
+
+        // Unlike IPv4's, the length field leaves out the fixed header, so the sum may not fit 16 bits.
         let claimed = 40 + u32::from(u16::from_be_bytes([fixed[4], fixed[5]]));
         let total_len = match u16::try_from(claimed) {
             Ok(len) if usize::from(len) <= packet.len() => len,
-            _ => return Err(ParseError::TotalLength { claimed, available: clip32(packet.len()) }),
+            _ => return Err(ParseError::TotalLength { claimed, available: saturate_u32(packet.len()) }),
         };
+
         let chain = extension::ExtensionChain::walk(packet, fixed[6], total_len)?;
         let transport =
             Transport::parse(packet, chain.protocol, chain.l4_offset, total_len, chain.fragment, IpVersion::V6)?;
+
         Ok(Self {
             src: ipv6_at::<8>(fixed),
             dst: ipv6_at::<24>(fixed),
@@ -300,6 +328,7 @@ impl Headers {
             l4_offset: chain.l4_offset,
             total_len,
             ttl: fixed[7],
+            // The traffic class straddles the first two bytes.
             tos: fixed[0] << 4 | fixed[1] >> 4,
             dont_fragment: true,
             fragment: chain.fragment,
@@ -397,30 +426,34 @@ impl Headers {
 }
 
 impl FragmentInfo {
+    /// Checks that a fragment with `len` bytes of payload can be part of a datagram.
     #[inline]
     fn checked(id: u32, offset_bytes: u16, more: bool, len: u16) -> Result<Self, ParseError> {
-        let beyond = u32::from(offset_bytes) + u32::from(len) > 65_535;
-        if beyond || (more && (!len.is_multiple_of(8) || len == 0)) || (offset_bytes != 0 && len == 0) {
+        let ends_too_late = u32::from(offset_bytes) + u32::from(len) > 65_535;
+        // Offsets count in units of eight bytes, so only the last fragment may have another length. Only an IPv6 atomic
+        // fragment, which is both first and last, may be empty.
+        if ends_too_late || (more && (!len.is_multiple_of(8) || len == 0)) || (offset_bytes != 0 && len == 0) {
             return Err(ParseError::Fragment { offset_bytes, len });
         }
         Ok(Self { id, offset_bytes, more })
     }
 }
 
-/// The family the upper layer rides on; it decides which ICMP is meant.
+/// The IP version of a packet, which decides whether ICMP or ICMPv6 is parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IpVersion {
     V4,
     V6,
 }
 
-/// Walks the options of an IPv4 header whose bounds are already checked.
+/// Looks for a source route in an IPv4 header whose bounds are already checked. It reads all options, so that a
+/// malformed one is an error wherever it stands.
 #[cold]
 fn ipv4_options_hold_source_route(packet: &[u8], header_len: u8) -> Result<bool, ParseError> {
     let mut found = false;
     for option in Ipv4Options::new(packet, header_len) {
         let option = option?;
-        found |= matches!(option.kind, 0x83 | 0x89);
+        found |= matches!(option.kind, OPTION_LOOSE_SOURCE_ROUTE | OPTION_STRICT_SOURCE_ROUTE);
     }
     Ok(found)
 }
@@ -436,15 +469,16 @@ pub(crate) struct Ipv4Option {
     pub(crate) len: u8,
 }
 
-/// Iterates over the options of an IPv4 header up to the end-of-list option; padding is skipped.
+/// Iterates over the options of an IPv4 header up to the end-of-list option, and skips padding. A malformed option
+/// yields an error and ends the iteration.
 pub(crate) struct Ipv4Options<'a> {
     header: &'a [u8],
-    next: usize,
+    next_offset: usize,
 }
 
 impl<'a> Ipv4Options<'a> {
     pub(crate) fn new(packet: &'a [u8], header_len: u8) -> Self {
-        Self { header: packet.get(..usize::from(header_len)).unwrap_or_default(), next: IPV4_HEADER_LEN }
+        Self { header: packet.get(..usize::from(header_len)).unwrap_or_default(), next_offset: IPV4_HEADER_LEN }
     }
 }
 
@@ -453,23 +487,25 @@ impl Iterator for Ipv4Options<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let at = self.next;
+            let at = self.next_offset;
             let kind = *self.header.get(at)?;
-            // A header is at most 60 bytes, so both fit.
+            // A header is at most 60 bytes, so the offset fits.
             let offset = at as u8;
+
             match kind {
-                0 => {
-                    self.next = self.header.len();
+                OPTION_END_OF_LIST => {
+                    self.next_offset = self.header.len();
                     return None;
                 }
-                1 => self.next += 1,
+                OPTION_NO_OPERATION => self.next_offset += 1,
                 _ => {
+                    // The length counts the type byte and itself. A missing length byte reads as 0, and so fails too.
                     let len = self.header.get(at + 1).copied().unwrap_or(0);
                     if len < 2 || at + usize::from(len) > self.header.len() {
-                        self.next = self.header.len();
+                        self.next_offset = self.header.len();
                         return Some(Err(ParseError::Ipv4Option { kind, offset }));
                     }
-                    self.next += usize::from(len);
+                    self.next_offset += usize::from(len);
                     return Some(Ok(Ipv4Option { kind, offset, len }));
                 }
             }
@@ -477,6 +513,7 @@ impl Iterator for Ipv4Options<'_> {
     }
 }
 
+/// Reads the address at byte `AT` of the fixed IPv6 header.
 #[inline]
 fn ipv6_at<const AT: usize>(fixed: &[u8; IPV6_HEADER_LEN]) -> IpAddr {
     let mut octets = [0; 16];
@@ -484,11 +521,11 @@ fn ipv6_at<const AT: usize>(fixed: &[u8; IPV6_HEADER_LEN]) -> IpAddr {
     IpAddr::V6(Ipv6Addr::from(octets))
 }
 
-/// A length for an error message; anything above the field's range reads as its maximum.
-fn clip(len: usize) -> u16 {
+/// Narrows a length for a [`ParseError`]. A length above the field's range becomes its maximum.
+fn saturate_u16(len: usize) -> u16 {
     u16::try_from(len).unwrap_or(u16::MAX)
 }
 
-fn clip32(len: usize) -> u32 {
+fn saturate_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
