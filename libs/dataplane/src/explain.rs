@@ -30,9 +30,9 @@ pub fn explain(tables: &PacketTables, tuple: &FlowTuple, is_own: impl Fn(IpAddr)
     let of_node = [tuple.src, tuple.dst].into_iter().filter(|address| tables.is_node && is_own(*address));
     let allowed: Vec<IpAddr> =
         of_node.filter(|it| !it.is_loopback()).chain(tables.link_local.iter().copied()).collect();
-    let early = early::addresses(tuple.src, tuple.dst, &allowed)
-        .and_then(|()| early::tunnel(tuple.protocol))
-        .and_then(|()| early::family(tuple.src.is_ipv4(), tuple.protocol));
+    let early = early::check_addresses(tuple.src, tuple.dst, &allowed)
+        .and_then(|()| early::check_tunnel(tuple.protocol))
+        .and_then(|()| early::check_icmp_family(tuple.src.is_ipv4(), tuple.protocol));
     let (outcome, detail) = match early {
         Ok(()) => (StepOutcome::Pass, "addresses and protocol may appear on the overlay".to_owned()),
         Err(reason) => (StepOutcome::Drop(reason), format!("{tuple} never belongs on the overlay ({reason})")),
