@@ -1,12 +1,14 @@
-//! The owners of a packet's two ends, which decide whether it may be here and where it goes.
+//! Looks up the owners of a packet's two addresses, which decide whether it may be here and where it goes.
 //!
-//! From the TUN the source must be this host's, or nobody's on its way to a local address (forwarded by the host). From a
-//! peer the owner of the source must be exactly that peer and the destination must be here: nothing is ever passed on
-//! for another owner. Egress gateways are the one exception, and `engine::egress` has it.
+//! - A packet from the TUN must have a source that this host owns. The exception is a packet that the host forwards
+//!   from the outside to a local address.
+//! - A packet from a peer must have a source that this very peer owns, and a destination on this host. Nothing is passed
+//!   on to another owner.
+//! - The addresses of spokes count as this host's, but only towards the cluster.
 //!
-//! The addresses of spokes count as this host's, but only towards the cluster.
+//! Packets that go through an egress gateway are the one exception to these rules, and `engine::egress` handles them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use overlay_wire::PeerIndex;
 use overlay_wire::policy::RequestCheck;
@@ -18,7 +20,10 @@ use crate::reason::DropReason;
 use crate::tables::{OwnerLocation, PacketTables};
 use crate::verdict::PacketOrigin;
 
-/// Where an accepted packet goes.
+/// Slots in a [`PathCache`]. [`cache_slot`] yields six bits.
+const CACHE_SLOTS: usize = 64;
+
+/// The next hop of an accepted packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum PathExit {
     Peer(PeerIndex),
@@ -34,6 +39,29 @@ pub(crate) struct ResolvedPath {
     pub(crate) labels: LabelUse,
 }
 
+/// The filter's view of a flow's two addresses.
+#[derive(Clone, Copy)]
+pub(crate) struct FlowClasses {
+    /// The classes of source and destination, in the form that the filter takes.
+    pub(crate) ends: (EndClass, EndClass),
+    pub(crate) labels: LabelUse,
+}
+
+/// The source or destination of a packet.
+#[derive(Clone, Copy)]
+struct PacketEnd {
+    address: IpAddr,
+    /// `None` if nobody owns the address.
+    owner: Option<OwnerLocation>,
+}
+
+impl PacketEnd {
+    #[inline]
+    fn look_up(tables: &PacketTables, address: IpAddr) -> Self {
+        Self { address, owner: tables.owner(address) }
+    }
+}
+
 /// Finds the path of a packet, or the reason why it must be dropped.
 #[inline]
 pub(crate) fn find(
@@ -42,86 +70,123 @@ pub(crate) fn find(
     src: IpAddr,
     dst: IpAddr,
 ) -> Result<ResolvedPath, DropReason> {
-    let source = tables.owner(src);
-    let target = tables.owner(dst);
-    let path = |exit| {
-        let ((from, to), labels) = classes(tables, (source, src), (target, dst));
-        ResolvedPath { exit, from, to, labels }
+    let src = PacketEnd::look_up(tables, src);
+    let dst = PacketEnd::look_up(tables, dst);
+
+    let exit = match origin {
+        PacketOrigin::Tun => exit_from_tun(tables, src, dst)?,
+        PacketOrigin::Peer(peer) => exit_from_peer(tables, peer, src, dst)?,
     };
-    match origin {
-        PacketOrigin::Tun => match (source, target) {
-            _ if tables.spoke(src).is_some() && is_beyond_cluster(tables, target, dst) => Err(DropReason::Transit),
-            (None, _) if tables.spoke(dst).is_some() => Err(DropReason::SpoofedSource),
-            (Some(OwnerLocation::Local), Some(OwnerLocation::Peer(peer))) => {
-                if tables.peer(peer).is_none() {
-                    return Err(DropReason::UnknownPeer);
-                }
-                Ok(path(PathExit::Peer(peer)))
-            }
-            (Some(OwnerLocation::Local), Some(OwnerLocation::Local)) => Ok(path(PathExit::Tun)),
-            (Some(OwnerLocation::Local), None) if tables.in_pool(dst) => Err(DropReason::NoOwner),
-            (Some(OwnerLocation::Local), None) => Ok(path(PathExit::Tun)),
-            (None, Some(OwnerLocation::Local)) if !tables.in_pool(src) => Ok(path(PathExit::Tun)),
-            _ => Err(DropReason::SpoofedSource),
-        },
-        PacketOrigin::Peer(peer) => {
+
+    let FlowClasses { ends: (from, to), labels } = classify_ends(tables, src, dst);
+    Ok(ResolvedPath { exit, from, to, labels })
+}
+
+#[inline]
+fn exit_from_tun(tables: &PacketTables, src: PacketEnd, dst: PacketEnd) -> Result<PathExit, DropReason> {
+    // A spoke may send only into the cluster.
+    if tables.spoke(src.address).is_some() && is_beyond_cluster(tables, dst) {
+        return Err(DropReason::Transit);
+    }
+
+    match (src.owner, dst.owner) {
+        // The outside may reach local containers, but not spokes.
+        (None, _) if tables.spoke(dst.address).is_some() => Err(DropReason::SpoofedSource),
+        (Some(OwnerLocation::Local), Some(OwnerLocation::Peer(peer))) => {
             if tables.peer(peer).is_none() {
                 return Err(DropReason::UnknownPeer);
             }
-            if source != Some(OwnerLocation::Peer(peer)) {
-                return Err(DropReason::ForeignSource);
-            }
-            if target != Some(OwnerLocation::Local)
-                || tables.spoke(dst).is_some() && is_beyond_cluster(tables, source, src)
-            {
-                return Err(DropReason::Transit);
-            }
-            Ok(path(PathExit::Tun))
+            Ok(PathExit::Peer(peer))
         }
+        (Some(OwnerLocation::Local), Some(OwnerLocation::Local)) => Ok(PathExit::Tun),
+        // An overlay address without an owner is unreachable. Any other is outside, and the host's kernel routes it.
+        (Some(OwnerLocation::Local), None) if tables.in_pool(dst.address) => Err(DropReason::NoOwner),
+        (Some(OwnerLocation::Local), None) => Ok(PathExit::Tun),
+        // The host has forwarded the packet from the outside, so its source cannot be an overlay address.
+        (None, Some(OwnerLocation::Local)) if !tables.in_pool(src.address) => Ok(PathExit::Tun),
+        _ => Err(DropReason::SpoofedSource),
     }
 }
 
-/// Whether an address is outside, or belongs to a foreign peer that is not a spoke.
-fn is_beyond_cluster(tables: &PacketTables, owner: Option<OwnerLocation>, address: IpAddr) -> bool {
-    let is_foreign =
-        matches!(owner, Some(OwnerLocation::Peer(peer)) if !tables.peer(peer).is_some_and(|peer| peer.member));
-    is_foreign || tables.is_outside(address)
-}
-
-/// Classifies two addresses by their owners.
 #[inline]
-fn classes(
+fn exit_from_peer(
     tables: &PacketTables,
-    (source, src): (Option<OwnerLocation>, IpAddr),
-    (target, dst): (Option<OwnerLocation>, IpAddr),
-) -> ((EndClass, EndClass), LabelUse) {
-    let hops = if tables.spokes.is_empty() { [source, target] } else { [tables.next_hop(src), tables.next_hop(dst)] };
-    ((end(tables, source, src), end(tables, target, dst)), label_use(tables, hops))
+    peer: PeerIndex,
+    src: PacketEnd,
+    dst: PacketEnd,
+) -> Result<PathExit, DropReason> {
+    if tables.peer(peer).is_none() {
+        return Err(DropReason::UnknownPeer);
+    }
+    if src.owner != Some(OwnerLocation::Peer(peer)) {
+        return Err(DropReason::ForeignSource);
+    }
+    if dst.owner != Some(OwnerLocation::Local) {
+        return Err(DropReason::Transit);
+    }
+    // A spoke may be reached only from the cluster.
+    if tables.spoke(dst.address).is_some() && is_beyond_cluster(tables, src) {
+        return Err(DropReason::Transit);
+    }
+
+    Ok(PathExit::Tun)
 }
 
-/// Whether label rules apply between these owners. They do not for an unauthenticated peer.
+/// Whether an address is outside, or belongs to a foreign peer that is not a spoke.
+fn is_beyond_cluster(tables: &PacketTables, end: PacketEnd) -> bool {
+    let is_foreign = matches!(end.owner, Some(OwnerLocation::Peer(peer)) if !is_member(tables, peer));
+    is_foreign || tables.is_outside(end.address)
+}
+
+#[inline]
+fn is_member(tables: &PacketTables, peer: PeerIndex) -> bool {
+    tables.peer(peer).is_some_and(|peer| peer.member)
+}
+
+#[inline]
+fn classify_ends(tables: &PacketTables, src: PacketEnd, dst: PacketEnd) -> FlowClasses {
+    // A spoke's addresses count as local, but its own tunnel decides whether its packets are authenticated.
+    let next_hops = if tables.spokes.is_empty() {
+        [src.owner, dst.owner]
+    } else {
+        [tables.next_hop(src.address), tables.next_hop(dst.address)]
+    };
+
+    FlowClasses { ends: (end_class(tables, src), end_class(tables, dst)), labels: label_use(tables, next_hops) }
+}
+
+/// Whether label rules apply between these owners. They do not if either is an unauthenticated peer.
 #[inline]
 pub(crate) fn label_use(tables: &PacketTables, owners: [Option<OwnerLocation>; 2]) -> LabelUse {
-    let is_plain = |owner: Option<OwnerLocation>| match owner {
+    if owners.into_iter().any(|owner| is_unauthenticated(tables, owner)) { LabelUse::Ignore } else { LabelUse::Count }
+}
+
+#[inline]
+fn is_unauthenticated(tables: &PacketTables, owner: Option<OwnerLocation>) -> bool {
+    match owner {
         Some(OwnerLocation::Peer(peer)) => !tables.peer(peer).is_some_and(|peer| peer.authenticated),
         Some(OwnerLocation::Local) | None => false,
-    };
-    if owners.into_iter().any(is_plain) { LabelUse::Ignore } else { LabelUse::Count }
+    }
 }
 
 /// Classifies an address by its owner.
 #[inline]
-pub(crate) fn end(tables: &PacketTables, owner: Option<OwnerLocation>, address: IpAddr) -> EndClass {
-    // All containers are in the pool.
-    let of_member = || if tables.in_pool(address) { EndClass::Member } else { EndClass::Behind };
+fn end_class(tables: &PacketTables, end: PacketEnd) -> EndClass {
+    let PacketEnd { address, owner } = end;
     match owner {
         Some(OwnerLocation::Local) if tables.local.host.contains(&address) => EndClass::Host,
         Some(OwnerLocation::Local) if tables.is_foreign_spoke(address) => EndClass::Foreign,
-        Some(OwnerLocation::Local) => of_member(),
-        Some(OwnerLocation::Peer(peer)) if tables.peer(peer).is_some_and(|peer| peer.member) => of_member(),
+        Some(OwnerLocation::Local) => member_class(tables, address),
+        Some(OwnerLocation::Peer(peer)) if is_member(tables, peer) => member_class(tables, address),
         Some(OwnerLocation::Peer(_)) => EndClass::Foreign,
         None => EndClass::Outside,
     }
+}
+
+/// Classifies an address that a member owns. All containers are in the pool, so any other address is behind the member.
+#[inline]
+fn member_class(tables: &PacketTables, address: IpAddr) -> EndClass {
+    if tables.in_pool(address) { EndClass::Member } else { EndClass::Behind }
 }
 
 impl PacketTables {
@@ -131,36 +196,35 @@ impl PacketTables {
         if !self.policy.has_request_rules() {
             return RequestInspection::None;
         }
-        let (ends, labels) = self.ends_of(tuple);
+        let FlowClasses { ends, labels } = self.classify(tuple);
         self.policy.inspection(tuple, ends, labels)
     }
 
-    /// The checks for those requests.
+    /// The checks for the requests of an admitted connection.
     #[must_use]
     pub fn request_checks(&self, tuple: &FlowTuple) -> Vec<RequestCheck> {
-        let (ends, labels) = self.ends_of(tuple);
+        let FlowClasses { ends, labels } = self.classify(tuple);
         self.policy.request_checks(tuple, ends, labels)
     }
 
     /// The filter's decision about a connection that it has admitted before.
     #[must_use]
     pub fn decide_again(&self, tuple: &FlowTuple) -> FilterDecision {
-        let (ends, labels) = self.ends_of(tuple);
+        let FlowClasses { ends, labels } = self.classify(tuple);
         self.policy.decide_aged(tuple, ends, labels, FlowAge::Established)
     }
 
     /// The filter's decision about a new connection.
     pub(crate) fn decide_new(&self, tuple: &FlowTuple) -> FilterDecision {
-        let (ends, labels) = self.ends_of(tuple);
+        let FlowClasses { ends, labels } = self.classify(tuple);
         self.policy.decide_aged(tuple, ends, labels, FlowAge::New)
     }
 
-    pub(crate) fn ends_of(&self, tuple: &FlowTuple) -> ((EndClass, EndClass), LabelUse) {
-        classes(self, (self.owner(tuple.src), tuple.src), (self.owner(tuple.dst), tuple.dst))
+    /// Classifies the two addresses of a flow, without checking that it has a path.
+    pub(crate) fn classify(&self, tuple: &FlowTuple) -> FlowClasses {
+        classify_ends(self, PacketEnd::look_up(self, tuple.src), PacketEnd::look_up(self, tuple.dst))
     }
 }
-
-const CACHE_SLOTS: usize = 64;
 
 /// Caches the paths of recent address pairs, so that each packet of a train costs one comparison instead of two table
 /// lookups.
@@ -174,20 +238,22 @@ struct CachedPath {
     src: IpAddr,
     dst: IpAddr,
     origin: PacketOrigin,
+    /// `None` while the slot is empty.
     revision: Option<u64>,
     path: ResolvedPath,
 }
 
 impl PathCache {
     pub(crate) fn new() -> Self {
-        let nobody = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
+        let unspecified = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let path = ResolvedPath {
             exit: PathExit::Tun,
             from: EndClass::Outside,
             to: EndClass::Outside,
             labels: LabelUse::Ignore,
         };
-        Self([CachedPath { src: nobody, dst: nobody, origin: PacketOrigin::Tun, revision: None, path }; CACHE_SLOTS])
+        let empty = CachedPath { src: unspecified, dst: unspecified, origin: PacketOrigin::Tun, revision: None, path };
+        Self([empty; CACHE_SLOTS])
     }
 
     /// Finds the path of a packet; see [`find`].
@@ -199,25 +265,31 @@ impl PathCache {
         src: IpAddr,
         dst: IpAddr,
     ) -> Result<ResolvedPath, DropReason> {
-        let cached = &mut self.0[slot(src, dst)];
+        let cached = &mut self.0[cache_slot(src, dst)];
         if cached.revision == Some(tables.revision) && cached.src == src && cached.dst == dst && cached.origin == origin
         {
             return Ok(cached.path);
         }
+
         let path = find(tables, origin, src, dst)?;
         *cached = CachedPath { src, dst, origin, revision: Some(tables.revision), path };
         Ok(path)
     }
 }
 
+/// Chooses a slot by Fibonacci hashing. The rotation makes the two directions of a flow hash differently.
 #[inline]
-fn slot(src: IpAddr, dst: IpAddr) -> usize {
-    let low = |ip: IpAddr| match ip {
+fn cache_slot(src: IpAddr, dst: IpAddr) -> usize {
+    let mix = low_bits(src) ^ low_bits(dst).rotate_left(3);
+    (mix.wrapping_mul(0x9e37_79b9) >> 26) as usize & (CACHE_SLOTS - 1)
+}
+
+#[inline]
+fn low_bits(address: IpAddr) -> u32 {
+    match address {
         IpAddr::V4(v4) => u32::from(v4),
         IpAddr::V6(v6) => u128::from(v6) as u32,
-    };
-    let mix = low(src) ^ low(dst).rotate_left(3);
-    (mix.wrapping_mul(0x9e37_79b9) >> 26) as usize & (CACHE_SLOTS - 1)
+    }
 }
 
 #[cfg(test)]

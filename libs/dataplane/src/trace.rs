@@ -201,8 +201,8 @@ pub fn describe_policy(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) 
 
 /// Says that a flow is refused only because the answer for its destination has expired.
 fn describe_expiry(tables: &PacketTables, tuple: &FlowTuple) -> Option<String> {
-    let (ends, labels) = tables.ends_of(tuple);
-    let index = tables.policy.expired_rule(tuple, ends, labels)?;
+    let classes = tables.classify(tuple);
+    let index = tables.policy.expired_rule(tuple, classes.ends, classes.labels)?;
     let name = tables.policy.learned_about(tuple.src, tuple.dst).asked.into_iter().next()?;
     let next = match tables.policy.rules().get(index as usize)?.options.renew {
         true => "it is renewed only while DNS still gives this address",

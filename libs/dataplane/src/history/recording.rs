@@ -102,7 +102,12 @@ impl BaselineFilters {
 impl PacketTables {
     /// The classes of a flow's ends, and whether their labels count. `is_own` tells this host's addresses outside the overlay.
     pub fn classes_of(&self, tuple: &FlowTuple, is_own: impl Fn(IpAddr) -> bool) -> ((EndClass, EndClass), LabelUse) {
-        direct(self, tuple, is_own).map_or_else(|| self.ends_of(tuple), |ends| (ends, LabelUse::Count))
+        if let Some(ends) = direct(self, tuple, is_own) {
+            return (ends, LabelUse::Count);
+        }
+
+        let classes = self.classify(tuple);
+        (classes.ends, classes.labels)
     }
 
     /// Whether a rule about a domain can open an address.
