@@ -1,4 +1,16 @@
 //! The packet path of one worker: every packet enters here and leaves with a verdict.
+//!
+//! A packet passes these stages in order, and the first that refuses it decides:
+//!
+//! 1. `early` refuses addresses and messages that never belong on the overlay.
+//! 2. `path` checks the source against its owner, and finds the next hop.
+//! 3. `fragment` makes the later fragments of a datagram follow the first. They skip the next stage.
+//! 4. `conntrack` passes the packets of known flows, and asks the filter about new ones.
+//! 5. The TCP MSS is clamped, and the packet is checked against the peer's MTU.
+//! 6. Rate limits defer or drop it.
+//!
+//! An engine belongs to one worker and has no lock of its own. The shared flow table locks a shard only for the length
+//! of a call. A pending packet is not counted until it is passed or dropped.
 
 mod egress;
 
@@ -23,13 +35,13 @@ use crate::reply::{self, ReplyKind};
 use crate::tables::{OwnerLocation, PacketTables};
 use crate::verdict::{PacketOrigin, ReleasedFragment, ReplyBuffer, Verdict};
 
-/// The shortest time between two sweeps.
-const EXPIRE_PAUSE: Duration = Duration::from_millis(20);
+/// The shortest time between two sweeps by [`Engine::expire`].
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Bounds of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EngineLimits {
-    /// Flows tracked at once. 256 bytes of memory each, touched only as flows come.
+    /// Flows tracked at once. Each reserves 256 bytes of memory, which is touched only when it is used.
     pub conntrack_entries: usize,
 }
 
@@ -45,32 +57,34 @@ impl Default for EngineLimits {
 #[derive(Debug)]
 pub struct Engine {
     conntrack: Arc<Conntrack>,
-    cache: FlowCache,
-    paths: PathCache,
+    flow_cache: FlowCache,
+    path_cache: PathCache,
     log: RuleLog,
     fragments: FragmentTable,
-    limiter: ReplyLimiter,
+    reply_limiter: ReplyLimiter,
     /// A separate limiter for service refusals, which outsiders can trigger. They must not starve path MTU errors.
     refusal_limiter: ReplyLimiter,
     counters: EngineCounters,
+    /// Time zero for the fragment table and the reply limiters.
     start: Instant,
-    expired: Instant,
+    last_sweep: Instant,
+    /// The delay that rate limits impose on the packet that was decided last.
     delay: Duration,
 }
 
-/// The result of the checks, before it becomes a verdict.
+/// The result of the stages up to connection tracking, before it becomes a verdict.
 enum CheckResult {
-    Go(ResolvedPath),
-    Pending,
+    Pass(ResolvedPath),
+    PendingFragment,
     PendingLabels(IpAddr),
     Drop(DropReason),
-    Answer(DropReason, ReplyKind),
+    DropWithReply(DropReason, ReplyKind),
 }
 
 /// A packet to be decided, with its context.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketQuery<'a> {
-    /// Where it comes from.
+    /// Its origin.
     pub origin: PacketOrigin,
     /// Its headers.
     pub headers: &'a Headers,
@@ -80,7 +94,7 @@ pub struct PacketQuery<'a> {
     pub segments: u32,
 }
 
-/// One packet with its context.
+/// A [`PacketQuery`] with the tables and the time to decide it by.
 struct PacketContext<'a> {
     tables: &'a PacketTables,
     origin: PacketOrigin,
@@ -103,15 +117,15 @@ impl Engine {
     pub fn for_worker(conntrack: &Arc<Conntrack>, start: Instant) -> Self {
         Self {
             conntrack: Arc::clone(conntrack),
-            cache: FlowCache::new(),
-            paths: PathCache::new(),
+            flow_cache: FlowCache::new(),
+            path_cache: PathCache::new(),
             log: RuleLog::new(),
             fragments: FragmentTable::default(),
-            limiter: ReplyLimiter::new(),
+            reply_limiter: ReplyLimiter::new(),
             refusal_limiter: ReplyLimiter::new(),
             counters: EngineCounters::default(),
             start,
-            expired: start,
+            last_sweep: start,
             delay: Duration::ZERO,
         }
     }
@@ -135,11 +149,11 @@ impl Engine {
         now: Instant,
         reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len, segments, now };
-        self.run(&mut NoopRecorder, &input, packet, reply)
+        let context = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len, segments, now };
+        self.decide(&mut NoopRecorder, &context, packet, reply)
     }
 
-    /// Decides a packet decapsulated from the peer that was authenticated, or whose outer source was checked.
+    /// Decides a packet decapsulated from a peer. The caller has authenticated `from`, or checked its outer source.
     #[expect(clippy::too_many_arguments, reason = "one call per packet; a struct would be built for each")]
     pub fn inbound(
         &mut self,
@@ -151,11 +165,13 @@ impl Engine {
         now: Instant,
         reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = PacketContext { tables, origin: PacketOrigin::Peer(from), headers, segment_len: 0, segments, now };
-        self.run(&mut NoopRecorder, &input, packet, reply)
+        let context =
+            PacketContext { tables, origin: PacketOrigin::Peer(from), headers, segment_len: 0, segments, now };
+        self.decide(&mut NoopRecorder, &context, packet, reply)
     }
 
-    /// As [`Engine::outbound`] or [`Engine::inbound`], by where the packet came from, and tells how it was decided.
+    /// Decides a packet like [`Engine::outbound`] or [`Engine::inbound`], depending on the packet's origin. Also returns
+    /// notes on how it was decided.
     pub fn explained(
         &mut self,
         tables: &PacketTables,
@@ -165,13 +181,13 @@ impl Engine {
         reply: &mut ReplyBuffer,
     ) -> (Verdict, TraceNotes) {
         let PacketQuery { origin, headers, segment_len, segments } = *query;
-        let input = PacketContext { tables, origin, headers, segment_len, segments, now };
+        let context = PacketContext { tables, origin, headers, segment_len, segments, now };
         let mut notes = TraceNotes::default();
-        let verdict = self.run(&mut notes, &input, packet, reply);
+        let verdict = self.decide(&mut notes, &context, packet, reply);
         (verdict, notes)
     }
 
-    /// How long a rate limit defers the packet that was decided last.
+    /// The time for which a rate limit defers the packet that was decided last.
     #[inline]
     #[must_use]
     pub fn delay(&self) -> Duration {
@@ -189,97 +205,110 @@ impl Engine {
         Verdict::Drop(DropReason::Malformed)
     }
 
-    #[inline]
-    fn run<R: DecisionRecorder>(
-        &mut self,
-        recorder: &mut R,
-        input: &PacketContext<'_>,
-        packet: &mut [u8],
-        reply: &mut ReplyBuffer,
-    ) -> Verdict {
-        let headers = input.headers;
-        self.delay = Duration::ZERO;
-        match self.decide(recorder, input, packet) {
-            CheckResult::Go(path) => {
-                recorder.note(|notes| {
-                    notes.set_path(&path);
-                    notes.reached = PacketStage::Size;
-                    notes.size = size_note(input, &path);
-                });
-                clamp(input, &path, packet);
-                let mtu = match fit(input.tables, &path, headers, input.segment_len) {
-                    MtuFit::Whole => None,
-                    MtuFit::Fragmented(mtu) => Some(mtu),
-                    MtuFit::TooBig(mtu) => {
-                        return self.answer(input, packet, DropReason::TooBig, ReplyKind::TooBig(mtu), reply);
-                    }
-                };
-                if !input.tables.rates.is_empty() {
-                    match limit(recorder, input, &path) {
-                        Ok(delay) => self.delay = delay,
-                        Err(reason) => {
-                            self.counters.count_drop(reason, input.segments);
-                            return Verdict::Drop(reason);
-                        }
-                    }
-                }
-                self.accept(input, &path, mtu)
-            }
-            CheckResult::Pending => Verdict::PendingFragment,
-            CheckResult::PendingLabels(address) => Verdict::PendingLabels(address),
-            CheckResult::Drop(reason) => {
-                self.counters.count_drop(reason, input.segments);
-                Verdict::Drop(reason)
-            }
-            CheckResult::Answer(reason, answer) => self.answer(input, packet, reason, answer, reply),
-        }
-    }
-
-    /// Every check up to the MTU.
+    /// Runs all stages on a packet, and counts the outcome.
     #[inline]
     fn decide<R: DecisionRecorder>(
         &mut self,
         recorder: &mut R,
-        input: &PacketContext<'_>,
+        context: &PacketContext<'_>,
+        packet: &mut [u8],
+        reply: &mut ReplyBuffer,
+    ) -> Verdict {
+        let headers = context.headers;
+        self.delay = Duration::ZERO;
+
+        let path = match self.check(recorder, context, packet) {
+            CheckResult::Pass(path) => path,
+            CheckResult::PendingFragment => return Verdict::PendingFragment,
+            CheckResult::PendingLabels(address) => return Verdict::PendingLabels(address),
+            CheckResult::Drop(reason) => {
+                self.counters.count_drop(reason, context.segments);
+                return Verdict::Drop(reason);
+            }
+            CheckResult::DropWithReply(reason, kind) => {
+                return self.drop_with_reply(context, packet, reason, kind, reply);
+            }
+        };
+
+        recorder.note(|notes| {
+            notes.set_path(&path);
+            notes.reached = PacketStage::Size;
+            notes.size = size_note(context, &path);
+        });
+        clamp_mss(context, &path, packet);
+        let fragment_to = match check_mtu(context.tables, &path, headers, context.segment_len) {
+            MtuFit::Whole => None,
+            MtuFit::Fragmented(mtu) => Some(mtu),
+            MtuFit::TooBig(mtu) => {
+                return self.drop_with_reply(context, packet, DropReason::TooBig, ReplyKind::TooBig(mtu), reply);
+            }
+        };
+
+        // Rate limits come last, so that a packet which another stage drops uses up no tokens.
+        if !context.tables.rates.is_empty() {
+            match check_rates(recorder, context, &path) {
+                Ok(delay) => self.delay = delay,
+                Err(reason) => {
+                    self.counters.count_drop(reason, context.segments);
+                    return Verdict::Drop(reason);
+                }
+            }
+        }
+
+        self.accept(context, &path, fragment_to)
+    }
+
+    /// Runs the stages up to and including connection tracking.
+    #[inline]
+    fn check<R: DecisionRecorder>(
+        &mut self,
+        recorder: &mut R,
+        context: &PacketContext<'_>,
         packet: &[u8],
     ) -> CheckResult {
-        let PacketContext { tables, origin, headers, segments, now, .. } = *input;
-        // Each host has a metadata service of its own, so such packets never cross between hosts.
+        let PacketContext { tables, origin, headers, segments, now, .. } = *context;
+
+        // Each host has a metadata service of its own, so link-local addresses are never allowed from a peer.
         let link_local = if origin == PacketOrigin::Tun { &tables.link_local[..] } else { &[] };
         if let Err(reason) = early::check(headers, link_local)
-            && !is_with_ticket(input, reason)
+            && !is_ticket_traffic(context, reason)
         {
             return CheckResult::Drop(reason);
         }
+
         recorder.note(|notes| {
             notes.reached = PacketStage::Path;
             notes.source = Some(tables.owner(headers.src));
             notes.target = Some(tables.owner(headers.dst));
             notes.spoke = tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst));
         });
-        let mut found = self.paths.find(tables, origin, headers.src, headers.dst);
+        let mut found = self.path_cache.find(tables, origin, headers.src, headers.dst);
+        // An egress rule overrides the ordinary result, even a refusal. Link-local traffic never goes to a gateway.
         if !tables.egress.is_empty() && !link_local.contains(&headers.src) && !link_local.contains(&headers.dst) {
-            found = egress::path(&self.conntrack, input, packet).unwrap_or(found);
+            found = egress::path(&self.conntrack, context, packet).unwrap_or(found);
         }
         let path = match found {
             Ok(path) => path,
-            Err(DropReason::NoOwner) => return CheckResult::Answer(DropReason::NoOwner, ReplyKind::Unreachable),
+            Err(DropReason::NoOwner) => return CheckResult::DropWithReply(DropReason::NoOwner, ReplyKind::Unreachable),
             Err(reason) => return CheckResult::Drop(reason),
         };
         recorder.note(|notes| notes.set_path(&path));
+
         let peer = match (origin, path.exit) {
             (PacketOrigin::Peer(peer), _) | (_, PathExit::Peer(peer)) => Some(peer),
+            // A spoke's packets count as read from the TUN or written to it, although a peer is at the far end.
             (PacketOrigin::Tun, PathExit::Tun) => tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst)),
         };
-        let packet_of_flow = ConntrackPacket { tables, headers, path: &path, peer, segments, now };
+        let tracked = ConntrackPacket { tables, headers, path: &path, peer, segments, now };
         if headers.is_partial() {
-            return self.fragment(recorder, &packet_of_flow, origin, packet);
+            return self.check_fragment(recorder, &tracked, origin, packet);
         }
-        self.admit(recorder, &packet_of_flow, packet)
+        self.check_flow(recorder, &tracked, packet)
     }
 
+    /// Asks the flow table about a whole packet or a first fragment.
     #[inline]
-    fn admit<R: DecisionRecorder>(
+    fn check_flow<R: DecisionRecorder>(
         &mut self,
         recorder: &mut R,
         packet: &ConntrackPacket<'_>,
@@ -287,23 +316,26 @@ impl Engine {
     ) -> CheckResult {
         let admission = match packet.headers.transport {
             Transport::Icmp(icmp) if icmp.is_error => self.conntrack.icmp_error(recorder, packet, bytes),
-            _ => self.conntrack.packet(&mut self.cache, &mut self.log, recorder, packet),
+            _ => self.conntrack.packet(&mut self.flow_cache, &mut self.log, recorder, packet),
         };
+
         match admission {
-            FlowAdmission::Pass => CheckResult::Go(*packet.path),
+            FlowAdmission::Pass => CheckResult::Pass(*packet.path),
+            // Stray segments are normally dropped in silence, but this client would wait in vain for its response.
             FlowAdmission::Drop(reason @ (DropReason::TcpNoFlow | DropReason::TcpState))
                 if is_unchecked_request(packet) =>
             {
-                CheckResult::Answer(reason, ReplyKind::Rejected)
+                CheckResult::DropWithReply(reason, ReplyKind::Rejected)
             }
             FlowAdmission::Drop(reason) => CheckResult::Drop(reason),
             FlowAdmission::PendingLabels(address) => CheckResult::PendingLabels(address),
-            FlowAdmission::Reject(reason) => CheckResult::Answer(reason, ReplyKind::Rejected),
+            FlowAdmission::Reject(reason) => CheckResult::DropWithReply(reason, ReplyKind::Rejected),
         }
     }
 
+    /// Checks one of several fragments. Only the first has a transport header, so it decides for the whole datagram.
     #[cold]
-    fn fragment<R: DecisionRecorder>(
+    fn check_fragment<R: DecisionRecorder>(
         &mut self,
         recorder: &mut R,
         packet: &ConntrackPacket<'_>,
@@ -312,31 +344,31 @@ impl Engine {
     ) -> CheckResult {
         recorder.note(|notes| notes.reached = PacketStage::Fragment);
         let now_ms = self.now_ms(packet.now);
+
         let outcome = if packet.headers.is_later_fragment() {
             match self.fragments.later(origin, bytes, packet.headers, now_ms) {
-                FragmentVerdict::Pass(path) => CheckResult::Go(path),
-                FragmentVerdict::Pending => CheckResult::Pending,
+                FragmentVerdict::Pass(path) => CheckResult::Pass(path),
+                FragmentVerdict::Pending => CheckResult::PendingFragment,
                 FragmentVerdict::Drop(reason) => CheckResult::Drop(reason),
             }
+        } else if let Err(reason) = self.fragments.first(origin, bytes, packet.headers, now_ms) {
+            CheckResult::Drop(reason)
         } else {
-            match self.fragments.first(origin, bytes, packet.headers, now_ms) {
-                Ok(()) => {
-                    let outcome = match self.admit(recorder, packet, bytes) {
-                        // Fragmented datagrams do not wait for labels.
-                        CheckResult::PendingLabels(_) => CheckResult::Drop(DropReason::IdentityUnknown),
-                        outcome => outcome,
-                    };
-                    let passed = if let CheckResult::Go(path) = &outcome { Some(*path) } else { None };
-                    self.fragments.decide(origin, packet.headers, passed);
-                    outcome
-                }
-                Err(reason) => CheckResult::Drop(reason),
-            }
+            let outcome = match self.check_flow(recorder, packet, bytes) {
+                // Fragmented datagrams do not wait for labels.
+                CheckResult::PendingLabels(_) => CheckResult::Drop(DropReason::IdentityUnknown),
+                outcome => outcome,
+            };
+            let allowed_path = if let CheckResult::Pass(path) = &outcome { Some(*path) } else { None };
+            self.fragments.decide(origin, packet.headers, allowed_path);
+            outcome
         };
+
         self.count_lost_fragments();
         outcome
     }
 
+    /// Counts the pending fragments that the fragment table has dropped since the last call.
     fn count_lost_fragments(&mut self) {
         for (reason, count) in self.fragments.lost() {
             self.counters.count_drop(reason, count);
@@ -348,56 +380,63 @@ impl Engine {
     pub fn take_released(&mut self, tables: &PacketTables, now: Instant, out: &mut Vec<ReleasedFragment>) {
         for freed in self.fragments.freed() {
             let Ok(headers) = Headers::parse(&freed.packet) else { continue };
-            let verdict = match fit(tables, &freed.path, &headers, freed.packet.len()) {
-                MtuFit::Whole => verdict(&freed.path, None),
-                MtuFit::Fragmented(mtu) => verdict(&freed.path, Some(mtu)),
+            let verdict = match check_mtu(tables, &freed.path, &headers, freed.packet.len()) {
+                MtuFit::Whole => pass_verdict(&freed.path, None),
+                MtuFit::Fragmented(mtu) => pass_verdict(&freed.path, Some(mtu)),
                 MtuFit::TooBig(_) => {
                     self.counters.count_drop(DropReason::TooBig, 1);
                     continue;
                 }
             };
+
             let traffic = match freed.origin {
                 PacketOrigin::Tun => &mut self.counters.outbound,
                 PacketOrigin::Peer(_) => &mut self.counters.inbound,
             };
             traffic.add(1, freed.packet.len());
+
             // The fragment has already waited, so it is charged but never refused; later packets pay the debt.
             if !tables.rates.is_empty() {
                 tables.rates.charge(
                     (headers.src, headers.dst),
-                    peers(tables, &headers, freed.origin, &freed.path),
+                    limited_peers(tables, &headers, freed.origin, &freed.path),
                     PacketCost::of(&headers, 1),
                     now,
                 );
             }
+
             out.push(ReleasedFragment { packet: freed.packet, origin: freed.origin, verdict });
         }
     }
 
+    /// Counts a packet that has passed all stages.
     #[inline]
-    fn accept(&mut self, input: &PacketContext<'_>, path: &ResolvedPath, mtu: Option<Mtu>) -> Verdict {
-        let traffic = match input.origin {
+    fn accept(&mut self, context: &PacketContext<'_>, path: &ResolvedPath, fragment_to: Option<Mtu>) -> Verdict {
+        let traffic = match context.origin {
             PacketOrigin::Tun => &mut self.counters.outbound,
             PacketOrigin::Peer(_) => &mut self.counters.inbound,
         };
-        traffic.add(input.segments, input.headers.total_len.into());
-        verdict(path, mtu)
+        traffic.add(context.segments, context.headers.total_len.into());
+        pass_verdict(path, fragment_to)
     }
 
+    /// Counts a drop and writes a reply to the sender. The drop is silent if the limiter has run out of tokens, or if no
+    /// reply may be sent to this packet.
     #[cold]
-    fn answer(
+    fn drop_with_reply(
         &mut self,
-        input: &PacketContext<'_>,
+        context: &PacketContext<'_>,
         packet: &[u8],
         reason: DropReason,
-        answer: ReplyKind,
+        kind: ReplyKind,
         reply: &mut ReplyBuffer,
     ) -> Verdict {
-        self.counters.count_drop(reason, input.segments);
-        let now_ms = self.now_ms(input.now);
-        let limiter = if matches!(answer, ReplyKind::NoPort) { &mut self.refusal_limiter } else { &mut self.limiter };
-        let allowed = limiter.take(now_ms);
-        if allowed && reply::write(input.tables, packet, input.headers, answer, reply) {
+        self.counters.count_drop(reason, context.segments);
+
+        let now_ms = self.now_ms(context.now);
+        let limiter = if kind == ReplyKind::NoPort { &mut self.refusal_limiter } else { &mut self.reply_limiter };
+        let has_token = limiter.take(now_ms);
+        if has_token && reply::write(context.tables, packet, context.headers, kind, reply) {
             self.counters.replies += 1;
             Verdict::DropWithReply(reason)
         } else {
@@ -405,7 +444,8 @@ impl Engine {
         }
     }
 
-    /// Refuses a packet from the TUN that has nowhere to go, and tells its sender: a TCP reset, else ICMP "port unreachable".
+    /// Refuses a packet from the TUN that has nowhere to go, and tells its sender with a TCP reset, an SCTP ABORT or
+    /// ICMP "port unreachable".
     #[expect(clippy::too_many_arguments, reason = "one call per packet; a struct would be built for each")]
     pub fn refuse(
         &mut self,
@@ -417,8 +457,8 @@ impl Engine {
         now: Instant,
         reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len: 0, segments, now };
-        self.answer(&input, packet, reason, ReplyKind::NoPort, reply)
+        let context = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len: 0, segments, now };
+        self.drop_with_reply(&context, packet, reason, ReplyKind::NoPort, reply)
     }
 
     /// Counts packets that were dropped before they were decided.
@@ -436,7 +476,7 @@ impl Engine {
         if self.log.introductions.is_empty() { Vec::new() } else { self.log.introductions.take() }
     }
 
-    /// Whether [`Engine::take_offers`] has something.
+    /// Whether [`Engine::take_offers`] would yield a flow.
     #[inline]
     #[must_use]
     pub fn has_offers(&self) -> bool {
@@ -462,14 +502,14 @@ impl Engine {
         self.log.flow_events.take(now)
     }
 
-    /// When [`Engine::take_sightings`] will have something.
+    /// The time at which [`Engine::take_sightings`] will return a batch.
     #[inline]
     #[must_use]
     pub fn sightings_due_at(&self) -> Option<Instant> {
         self.log.flow_events.due_at()
     }
 
-    /// Moves what rules with `log` or `audit` decided to `out`; returns how many events had no room since the last call.
+    /// Moves the events of rules with `log` or `audit` to `out`. Returns how many found no room since the last call.
     pub fn take_rule_events(&mut self, out: &mut Vec<RuleEvent>) -> u64 {
         self.log.take(out)
     }
@@ -477,10 +517,11 @@ impl Engine {
     /// Ends flows and fragments whose time is over, with a bounded amount of work. Call about every 100 ms; calls within
     /// 20 ms of the last do nothing.
     pub fn expire(&mut self, now: Instant) {
-        if now.saturating_duration_since(self.expired) < EXPIRE_PAUSE {
+        if now.saturating_duration_since(self.last_sweep) < MIN_SWEEP_INTERVAL {
             return;
         }
-        self.expired = now;
+        self.last_sweep = now;
+
         self.conntrack.expire(now);
         if !self.fragments.is_empty() {
             let now_ms = self.now_ms(now);
@@ -534,28 +575,34 @@ pub fn trace_packet(
     let PacketQuery { origin, headers, segment_len, segments } = *query;
     let shadow = Arc::new(conntrack.shadow(headers, packet, now));
     let mut engine = Engine::for_worker(&shadow, now);
-    let input = PacketContext { tables, origin, headers, segment_len, segments, now };
+
+    let context = PacketContext { tables, origin, headers, segment_len, segments, now };
     let mut recorder = TraceRecorder::default();
-    let verdict = engine.run(&mut recorder, &input, packet, &mut ReplyBuffer::new());
+    let verdict = engine.decide(&mut recorder, &context, packet, &mut ReplyBuffer::new());
     (verdict, recorder.0)
 }
 
-/// Whether a packet has a reserved address only because it runs between the mesh's proxy and a ticket. The translator lets no other
-/// container send to one.
+/// Whether the early checks refused a packet only because it runs between the mesh's proxy and a ticket, which is an
+/// address from a reserved block. The translator lets no other container send to a ticket.
 #[cold]
-fn is_with_ticket(input: &PacketContext<'_>, reason: DropReason) -> bool {
-    let PacketContext { tables, origin, headers, .. } = *input;
-    let (ticket, other) = if is_ticket(headers.src) { (headers.src, headers.dst) } else { (headers.dst, headers.src) };
-    (reason, origin) == (DropReason::Martian, PacketOrigin::Tun)
+fn is_ticket_traffic(context: &PacketContext<'_>, reason: DropReason) -> bool {
+    let PacketContext { tables, origin, headers, .. } = *context;
+    let is_from_ticket = is_ticket(headers.src);
+    let ticket = if is_from_ticket { headers.src } else { headers.dst };
+    let proxy = if is_from_ticket { headers.dst } else { headers.src };
+
+    reason == DropReason::Martian
+        && origin == PacketOrigin::Tun
         && headers.tcp().is_some()
         && is_ticket(ticket)
         && tables.owner(ticket) == Some(OwnerLocation::Local)
-        && tables.proxies.contains(&other)
-        && tables.is_own_container(other)
+        && tables.proxies.contains(&proxy)
+        && tables.is_own_container(proxy)
 }
 
-/// Whether a segment outside any tracked connection seems to be a request on one that is older than a rule about requests. Its
-/// client gets a reset, or it would wait in vain. It is usually this host, whose packets only such a rule leads here.
+/// Whether a segment that fits no tracked connection seems to be a request on a connection that is older than an L7 rule.
+///
+/// The client is usually this host, whose packets to its containers come here only because of such a rule.
 #[cold]
 fn is_unchecked_request(packet: &ConntrackPacket<'_>) -> bool {
     let ConntrackPacket { tables, headers, .. } = *packet;
@@ -566,12 +613,12 @@ fn is_unchecked_request(packet: &ConntrackPacket<'_>) -> bool {
 
     let tuple = FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
     tables.local.host.contains(&tuple.src)
-        || tables.inspection(&tuple) == RequestInspection::Enforced && tables.decide_again(&tuple).allows()
+        || (tables.inspection(&tuple) == RequestInspection::Enforced && tables.decide_again(&tuple).allows())
 }
 
-/// The peers a packet comes from and goes to.
+/// The peers whose rate limits apply to a packet: the one it comes from, then the one it goes to. Spokes count as peers.
 #[inline]
-fn peers(
+fn limited_peers(
     tables: &PacketTables,
     headers: &Headers,
     origin: PacketOrigin,
@@ -582,48 +629,57 @@ fn peers(
     (from, to)
 }
 
-fn limit<R: DecisionRecorder>(
+/// Checks a packet against the rate limits, and charges them unless it is only traced. Returns the time to defer it.
+fn check_rates<R: DecisionRecorder>(
     recorder: &mut R,
-    input: &PacketContext<'_>,
+    context: &PacketContext<'_>,
     path: &ResolvedPath,
 ) -> Result<Duration, DropReason> {
     recorder.note(|notes| notes.reached = PacketStage::Rate);
-    let PacketContext { tables, origin, headers, segments, now, .. } = *input;
-    let load = PacketCost::of(headers, segments);
-    let checked =
-        tables.rates.check((headers.src, headers.dst), peers(tables, headers, origin, path), load, R::IS_REAL, now);
-    checked.map_err(|(reason, index)| {
-        recorder.note(|notes| notes.limit = Some(index));
-        reason
-    })
+    let PacketContext { tables, origin, headers, segments, now, .. } = *context;
+
+    let cost = PacketCost::of(headers, segments);
+    let peers = limited_peers(tables, headers, origin, path);
+    match tables.rates.check((headers.src, headers.dst), peers, cost, R::IS_REAL, now) {
+        Ok(delay) => Ok(delay),
+        Err((reason, limit_index)) => {
+            recorder.note(|notes| notes.limit = Some(limit_index));
+            Err(reason)
+        }
+    }
 }
 
-fn size_note(input: &PacketContext<'_>, path: &ResolvedPath) -> Option<SizeNote> {
+/// Describes the MTU check for a trace; `None` if the packet does not go to a peer.
+fn size_note(context: &PacketContext<'_>, path: &ResolvedPath) -> Option<SizeNote> {
     let PathExit::Peer(peer) = path.exit else { return None };
-    let peer = input.tables.peer(peer)?;
-    Some(SizeNote { size: input.segment_len, mtu: inner_mtu(peer.inner_mtu, input.headers.src) })
+    let peer = context.tables.peer(peer)?;
+    Some(SizeNote { size: context.segment_len, mtu: inner_mtu(peer.inner_mtu, context.headers.src) })
 }
 
+/// The verdict on a packet that has passed all stages.
 #[inline]
-fn verdict(path: &ResolvedPath, mtu: Option<Mtu>) -> Verdict {
-    match (path.exit, mtu) {
+fn pass_verdict(path: &ResolvedPath, fragment_to: Option<Mtu>) -> Verdict {
+    match (path.exit, fragment_to) {
         (PathExit::Peer(peer), None) => Verdict::Forward(peer),
         (PathExit::Peer(peer), Some(mtu)) => Verdict::ForwardFragmented(peer, mtu),
         (PathExit::Tun, _) => Verdict::Deliver,
     }
 }
 
-/// Whether a packet fits its peer.
+/// The result of checking a packet against its peer's MTU.
 enum MtuFit {
     Whole,
+    /// The packet exceeds this MTU, and may be fragmented.
     Fragmented(Mtu),
+    /// The packet exceeds this MTU, and must not be fragmented.
     TooBig(u16),
 }
 
 #[inline]
-fn fit(tables: &PacketTables, path: &ResolvedPath, headers: &Headers, segment_len: usize) -> MtuFit {
+fn check_mtu(tables: &PacketTables, path: &ResolvedPath, headers: &Headers, segment_len: usize) -> MtuFit {
     let PathExit::Peer(peer) = path.exit else { return MtuFit::Whole };
     let Some(peer) = tables.peer(peer) else { return MtuFit::Whole };
+
     let mtu = inner_mtu(peer.inner_mtu, headers.src);
     if segment_len <= usize::from(mtu.get()) {
         MtuFit::Whole
@@ -643,17 +699,18 @@ fn inner_mtu(mtu: Mtu, family: IpAddr) -> Mtu {
 
 /// Lowers the MSS of SYN and SYN-ACK to what fits the far end, in both directions.
 #[inline]
-fn clamp(input: &PacketContext<'_>, path: &ResolvedPath, packet: &mut [u8]) {
-    let Transport::Tcp(tcp) = &input.headers.transport else { return };
+fn clamp_mss(context: &PacketContext<'_>, path: &ResolvedPath, packet: &mut [u8]) {
+    let Transport::Tcp(tcp) = &context.headers.transport else { return };
     if !tcp.flags.syn() {
         return;
     }
-    let peer = match (input.origin, path.exit) {
+
+    let peer = match (context.origin, path.exit) {
         (PacketOrigin::Peer(peer), _) | (_, PathExit::Peer(peer)) => peer,
         (PacketOrigin::Tun, PathExit::Tun) => return,
     };
-    if let Some(peer) = input.tables.peer(peer) {
-        mss::clamp(packet, input.headers, mss::largest(peer.tcp_mtu, input.headers));
+    if let Some(peer) = context.tables.peer(peer) {
+        mss::clamp(packet, context.headers, mss::largest(peer.tcp_mtu, context.headers));
     }
 }
 

@@ -16,10 +16,10 @@ use crate::verdict::PacketOrigin;
 /// The path of a packet, or why it is dropped; `None` if egress rules do not concern it.
 pub(super) fn path(
     conntrack: &Conntrack,
-    input: &PacketContext<'_>,
+    context: &PacketContext<'_>,
     bytes: &[u8],
 ) -> Option<Result<ResolvedPath, DropReason>> {
-    let PacketContext { tables, origin, headers, now, .. } = *input;
+    let PacketContext { tables, origin, headers, now, .. } = *context;
     let (egress, is_leaving) = (&tables.egress, tables.is_outside(headers.dst));
     if is_leaving == tables.is_outside(headers.src) {
         return None;
