@@ -7,8 +7,9 @@ use overlay_wire::icmp::{QuotedPacket, tcp_ack_probe};
 use overlay_wire::packet::{Headers, Transport};
 
 use super::entry::ProtocolState;
+use super::icmp::{echo_ports, quoted_key};
 use super::tcp::TcpState;
-use super::{Conntrack, ConntrackPacket, FlowDirection, FlowKey, echo_ports, quoted_flow};
+use super::{Conntrack, ConntrackPacket, FlowDirection, FlowKey};
 use crate::end::EndClass;
 use crate::path::PathExit;
 
@@ -32,7 +33,7 @@ impl Conntrack {
             Transport::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => None,
             Transport::Sctp(sctp) if sctp.is_init() => None,
             Transport::Icmp(icmp) if icmp.is_error => {
-                QuotedPacket::parse(bytes, headers).and_then(|quote| quoted_flow(&quote)).map(|(key, _)| key.reversed())
+                QuotedPacket::parse(bytes, headers).and_then(|quote| quoted_key(&quote)).map(|key| key.reversed())
             }
             Transport::Icmp(icmp) => echo_ports(icmp.kind, icmp.id.unwrap_or(0)).map(key),
             _ => Some(key(headers.ports().unwrap_or_default())),

@@ -7,9 +7,10 @@ use overlay_wire::icmp::QuotedPacket;
 use overlay_wire::packet::{Headers, Transport};
 use parking_lot::Mutex;
 
+use super::Conntrack;
+use super::icmp::{echo_ports, quoted_key};
 use super::key::FlowKey;
 use super::shard::ConntrackShard;
-use super::{Conntrack, echo_ports, quoted_flow};
 
 impl Conntrack {
     /// Copies the flow that a packet belongs to or quotes, and whether there is room for another.
@@ -60,7 +61,7 @@ impl Conntrack {
 fn key_of(headers: &Headers, bytes: &[u8]) -> Option<FlowKey> {
     let ports = match &headers.transport {
         Transport::Icmp(icmp) if icmp.is_error => {
-            return QuotedPacket::parse(bytes, headers).as_ref().and_then(quoted_flow).map(|(key, _)| key);
+            return QuotedPacket::parse(bytes, headers).as_ref().and_then(quoted_key);
         }
         Transport::Tcp(tcp) => (tcp.src_port, tcp.dst_port),
         Transport::Udp(udp) => (udp.src_port, udp.dst_port),

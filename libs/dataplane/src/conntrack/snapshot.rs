@@ -8,7 +8,7 @@ use overlay_wire::{PeerIndex, Prefix};
 use super::entry::{FlowEntry, ProtocolState, TICKS_PER_SECOND, Tick};
 use super::sctp::SctpState;
 use super::tcp::TcpState;
-use super::{Conntrack, FlowDirection, FlowKey, selected};
+use super::{Conntrack, FlowDirection, FlowKey};
 use crate::flow_state::FlowState;
 use crate::policy::FlowTuple;
 use crate::reason::TrafficCount;
@@ -63,8 +63,8 @@ impl ConntrackSelector {
     #[must_use]
     pub fn matches(&self, tuple: &FlowTuple, peer: Option<PeerIndex>) -> bool {
         self.protocol.is_none_or(|protocol| protocol == tuple.protocol)
-            && selected(self.src, tuple.src)
-            && selected(self.dst, tuple.dst)
+            && self.src.is_none_or(|prefix| prefix.contains(tuple.src))
+            && self.dst.is_none_or(|prefix| prefix.contains(tuple.dst))
             && self.src_port.is_none_or(|port| port == tuple.src_port)
             && self.dst_port.is_none_or(|port| port == tuple.dst_port)
             && self.peer.is_none_or(|own| Some(own) == peer)
