@@ -7,7 +7,7 @@
 // have given it.
 //
 // After a change, run `cargo lab programs --write`. The file includes no headers, so that its instructions depend on the
-// compiler alone. Layouts are shared with `way.rs`, `maps.rs` and `libs/dataplane/src/slots.rs`; numbers of helpers and flags are
+// compiler alone. Layouts are shared with `action.rs`, `programs.rs` and `libs/dataplane/src/slots.rs`; numbers of helpers and flags are
 // those of bpf-helpers(7). It must load with CAP_BPF alone, so it compares no pointers and initialises every buffer.
 // Linux 6.1 also refuses a narrow store into a stack slot that holds a register, so the stack is written in whole 64-bit words.
 
@@ -25,7 +25,7 @@ typedef unsigned long long u64;
 // The loader replaces this constant by the descriptor of the map with that number.
 #define MAP(number) ({ void *map; asm volatile("%0 = %1 ll" : "=r"(map) : "i"(0x4f564d4100000000 + number)); map; })
 
-enum { SETTINGS, WAYS, SLOTS };
+enum { SETTINGS, ACTIONS, SLOTS };
 // TC_ACT_UNSPEC lets other filters and then the daemon have the packet; TC_ACT_SHOT drops it.
 enum { TO_DAEMON = -1, DROP = 2 };
 enum { ETHERNET = 14, ETHER_IPV4 = 0x0800, ETHER_IPV6 = 0x86dd };
@@ -84,7 +84,7 @@ struct next_hop {
 };
 
 // What becomes of the packets of one direction.
-struct way {
+struct action {
 	u32 slot, flags, device, largest;
 	u32 addresses[8], ports; // after translation
 	u32 outer_len;
@@ -186,18 +186,18 @@ INLINE int parse(struct context *skb, u32 at, int is_ipv6, struct packet *packet
 }
 
 struct flow {
-	struct way *way;
+	struct action *action;
 	struct side *sender, *receiver;
 };
 
-// Finds the flow of a packet, if the daemon allows it now and the packet fits its way.
+// Finds the flow of a packet, if the daemon allows it now and the packet fits its action.
 INLINE int find(const struct settings *settings, struct packet *packet, struct flow *flow)
 {
-	struct way *way = flow->way = lookup(MAP(WAYS), &packet->key);
-	if (!way || packet->longest > way->largest)
+	struct action *action = flow->action = lookup(MAP(ACTIONS), &packet->key);
+	if (!action || packet->longest > action->largest)
 		return 0;
 	// Each side is an entry of its own, because the verifier refuses computed offsets without CAP_PERFMON.
-	u64 own = way->slot * 2 + (way->flags & IS_REPLY), other = own ^ 1;
+	u64 own = action->slot * 2 + (action->flags & IS_REPLY), other = own ^ 1;
 	if (!(flow->sender = lookup(MAP(SLOTS), &own)) || !(flow->receiver = lookup(MAP(SLOTS), &other)))
 		return 0;
 	return flow->sender->generation == settings->generation;
@@ -320,24 +320,24 @@ INLINE int protect_headers(struct context *skb, const struct packet *packet)
 	return !is_tcp(packet) && finish_datagram(skb, packet) ? DROP : 0;
 }
 
-// Gives the packet at an offset the ends of its way. Returns whether that failed.
-INLINE int translate(struct context *skb, u32 at, const struct packet *packet, const struct way *way)
+// Gives the packet at an offset the ends of its action. Returns whether that failed.
+INLINE int translate(struct context *skb, u32 at, const struct packet *packet, const struct action *action)
 {
-	if (!(way->flags & TRANSLATES))
+	if (!(action->flags & TRANSLATES))
 		return 0;
 	u32 field = at + checksum_at(packet), zero = is_tcp(packet) ? 0 : MANGLED_ZERO;
-	u32 difference = csum_diff(packet->key.addresses, 32, way->addresses, 32, 0);
+	u32 difference = csum_diff(packet->key.addresses, 32, action->addresses, 32, 0);
 	if (kind_of(packet) & IS_IPV6) {
-		if (store_bytes(skb, at + 8, way->addresses, 32, RECOMPUTE_CSUM))
+		if (store_bytes(skb, at + 8, action->addresses, 32, RECOMPUTE_CSUM))
 			return 1;
 	} else {
-		u64 addresses = way->addresses[0] | (u64)way->addresses[4] << 32;
+		u64 addresses = action->addresses[0] | (u64)action->addresses[4] << 32;
 		if (store_bytes(skb, at + 12, &addresses, 8, 0) || l3_csum_replace(skb, at + 10, 0, difference, 0))
 			return 1;
 	}
 	return l4_csum_replace(skb, field, 0, difference, PSEUDO_HEADER | zero)
-	       || l4_csum_replace(skb, field, packet->transport.word[0], way->ports, zero | 4)
-	       || store_bytes(skb, at + packet->transport_at, &way->ports, 4, 0);
+	       || l4_csum_replace(skb, field, packet->transport.word[0], action->ports, zero | 4)
+	       || store_bytes(skb, at + packet->transport_at, &action->ports, 4, 0);
 }
 
 // Sends the packet in at the TUN, as a worker's write does.
@@ -349,37 +349,37 @@ INLINE int deliver(struct context *skb, const struct settings *settings)
 
 INLINE int encapsulate(struct context *skb, const struct settings *settings, const struct packet *packet, const struct flow *flow)
 {
-	const struct way *way = flow->way;
-	u64 outer_len = way->outer_len, outer[6], flags = FIXED_GSO, total = packet->length + outer_len;
+	const struct action *action = flow->action;
+	u64 outer_len = action->outer_len, outer[6], flags = FIXED_GSO, total = packet->length + outer_len;
 	OPAQUE(outer_len);
 	if (outer_len < 20 || total > 0xffff)
 		return TO_DAEMON;
 	OPAQUE(outer_len);
 	if (outer_len > sizeof outer)
 		return TO_DAEMON;
-	u64 first = way->outer[0], second = way->outer[1];
+	u64 first = action->outer[0], second = action->outer[1];
 	if (outer_len >= 40) {
 		flags |= outer_len > 40 ? ENCAP_IPV6 | ENCAP_GRE : ENCAP_IPV6;
 		first |= packet->ecn << 12 | (u64)BIG16(total - 40) << 32;
 	} else {
 		flags |= outer_len > 20 ? ENCAP_IPV4 | ENCAP_GRE : ENCAP_IPV4;
 		first |= packet->ecn << 8 | (u64)BIG16(total) << 16;
-		second |= (u64)(u16)~ipv4_sum(first, second, way->outer[2]) << 16;
+		second |= (u64)(u16)~ipv4_sum(first, second, action->outer[2]) << 16;
 	}
 	outer[0] = first, outer[1] = second;
-	__builtin_memcpy(outer + 2, way->outer + 2, 32);
+	__builtin_memcpy(outer + 2, action->outer + 2, 32);
 	// This changes nothing if it fails, as it does for a packet that is itself a tunnel.
 	if (adjust_room(skb, outer_len, BEHIND_LINK, flags))
 		return TO_DAEMON;
 	// The kernel expects a link header, which it replaces.
-	if (store_bytes(skb, 0, outer, outer_len, RECOMPUTE_CSUM) || translate(skb, outer_len, packet, way) || change_head(skb, ETHERNET, 0))
+	if (store_bytes(skb, 0, outer, outer_len, RECOMPUTE_CSUM) || translate(skb, outer_len, packet, action) || change_head(skb, ETHERNET, 0))
 		return DROP;
 	count(packet, flow);
 	skb->mark = settings->mark;
-	if (way->next_hop.family)
-		return redirect_neigh(way->device, &way->next_hop, sizeof way->next_hop, 0);
+	if (action->next_hop.family)
+		return redirect_neigh(action->device, &action->next_hop, sizeof action->next_hop, 0);
 	// The kernel looks the route up.
-	return redirect_neigh(way->device, 0, 0, 0);
+	return redirect_neigh(action->device, 0, 0, 0);
 }
 
 PROGRAM("outbound") int at_tun_exit(struct context *skb)
@@ -397,30 +397,30 @@ PROGRAM("outbound") int at_tun_exit(struct context *skb)
 	int verdict = protect_headers(skb, &packet);
 	if (verdict)
 		return verdict;
-	if (flow.way->device)
+	if (flow.action->device)
 		return encapsulate(skb, settings, &packet, &flow);
-	if (translate(skb, 0, &packet, flow.way))
+	if (translate(skb, 0, &packet, flow.action))
 		return DROP;
 	count(&packet, &flow);
 	return deliver(skb, settings);
 }
 
-// Whether outer headers of this length are those that the way's peer sends.
-INLINE int is_from_peer(const u32 *outer, u32 outer_len, const struct way *way)
+// Whether outer headers of this length are those that the action's peer sends.
+INLINE int is_from_peer(const u32 *outer, u32 outer_len, const struct action *action)
 {
-	const u32 *wanted = (const u32 *)way->outer;
-	u32 differences = outer_len ^ way->outer_len;
+	const u32 *expected = (const u32 *)action->outer;
+	u32 differences = outer_len ^ action->outer_len;
 	// Both possible GRE keys are compared here, or the compiler would compute an offset.
-	u64 key_in_ipv4 = outer[6] ^ wanted[6], key_in_ipv6 = outer[11] ^ wanted[11];
+	u64 key_in_ipv4 = outer[6] ^ expected[6], key_in_ipv6 = outer[11] ^ expected[11];
 	OPAQUE(key_in_ipv4);
 	OPAQUE(key_in_ipv6);
 	if (outer_len >= 40) {
 #pragma unroll
 		for (int word = 2; word < 10; word++)
-			differences |= outer[word] ^ wanted[word];
+			differences |= outer[word] ^ expected[word];
 		return !differences && (outer_len < 48 || !key_in_ipv6);
 	}
-	differences |= (outer[3] ^ wanted[3]) | (outer[4] ^ wanted[4]);
+	differences |= (outer[3] ^ expected[3]) | (outer[4] ^ expected[4]);
 	return !differences && (outer_len < 28 || !key_in_ipv4);
 }
 
@@ -460,10 +460,10 @@ PROGRAM("inbound") int at_underlay_entry(struct context *skb)
 	struct flow flow;
 	if (!settings || length != skb->len - ETHERNET || !parse(skb, ETHERNET + outer_len, is_ipv6, &packet))
 		return TO_DAEMON;
-	// A mark from the way is merged by the daemon (RFC 6040).
+	// A congestion mark from the underlay is merged by the daemon (RFC 6040).
 	if (ecn && ecn != packet.ecn)
 		return TO_DAEMON;
-	if (!find(settings, &packet, &flow) || !is_from_peer(outer, outer_len, flow.way) || !tracks(&packet, &flow))
+	if (!find(settings, &packet, &flow) || !is_from_peer(outer, outer_len, flow.action) || !tracks(&packet, &flow))
 		return TO_DAEMON;
 	u64 flags = is_ipv6 == is_in_ipv6 ? FIXED_GSO : FIXED_GSO | (is_ipv6 ? INNER_IPV6 : INNER_IPV4);
 	u64 tunnel = protocol == GRE ? DECAP_GRE : is_in_ipv6 ? DECAP_IN_IPV6 : DECAP_IN_IPV4;
@@ -472,7 +472,7 @@ PROGRAM("inbound") int at_underlay_entry(struct context *skb)
 		if (adjust_room(skb, -outer_len, BEHIND_LINK, flags))
 			return TO_DAEMON;
 	}
-	if (translate(skb, ETHERNET, &packet, flow.way))
+	if (translate(skb, ETHERNET, &packet, flow.action))
 		return DROP;
 	count(&packet, &flow);
 	return deliver(skb, settings);
