@@ -14,7 +14,7 @@ use overlay_definitions::definition::misplaced_key;
 use overlay_definitions::{DefinitionSet, file};
 use overlay_routes::ValidationError;
 use overlay_routes::mesh::{self, ServiceRules};
-use overlay_routes::site::KeyTable as Keys;
+use overlay_routes::site::KeyTable;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::service::{MESH_META, ServiceDefinition};
@@ -159,7 +159,7 @@ pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet)
 pub(super) struct RulesEdit<'a> {
     key: DefinitionId,
     args: &'a HttpArgs,
-    replacement: Option<Keys>,
+    replacement: Option<KeyTable>,
     settings: KeyEdits<'a>,
 }
 
@@ -250,7 +250,7 @@ fn is_labelled(service: &ServiceInfo) -> bool {
     !service.instances.is_empty() && declared.all(|it| it.is_some_and(|it| it == MESH_META.1))
 }
 
-fn read_rules(path: &Path) -> Result<Keys, ApiError> {
+fn read_rules(path: &Path) -> Result<KeyTable, ApiError> {
     let refused = |fault: ValidationError| ApiError {
         what: format!("{} was refused", path.display()),
         ..definition::usage(DefinitionKind::SERVICE_RULES, fault)

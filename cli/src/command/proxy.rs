@@ -9,7 +9,7 @@ use overlay_control::api::{ApiError, Done, EndpointRequest, EndpointState, PROXY
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
 use overlay_routes::proxy::refuse_credentials;
-use overlay_routes::site::{self, KeyTable as Keys};
+use overlay_routes::site::{self, KeyTable};
 use overlay_wire::definition::DefinitionKind;
 use overlay_wire::edge::MAX_HOSTS;
 use overlay_wire::gossip::LabelSet;
@@ -92,7 +92,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliRe
 
     let text_with = |hosts: &[String], current: &CurrentDefinitions| {
         let mut table = match start {
-            EditBase::Empty => Keys::new(),
+            EditBase::Empty => KeyTable::new(),
             EditBase::Active => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
         };
         definition::set_list(&mut table, "hosts", hosts);

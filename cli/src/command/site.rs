@@ -12,7 +12,7 @@ use overlay_control::first_names;
 use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
 use overlay_routes::ValidationError;
-use overlay_routes::site::{self, CertificateSource, KeyTable as Keys};
+use overlay_routes::site::{self, CertificateSource, KeyTable};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::{Value, json};
 
@@ -90,7 +90,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SiteArgs) -> CliRes
 
     let code = definition::write(context, &key, &args.settings.trial, &done, |context, current| {
         let mut table = match start {
-            EditBase::Empty => Keys::new(),
+            EditBase::Empty => KeyTable::new(),
             EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
         };
         if let Some(targets) = targets(&args.to) {
@@ -143,7 +143,7 @@ fn targets(args: &[String]) -> Option<Value> {
     match args {
         [] => None,
         [one] if !one.contains('=') => Some(one.as_str().into()),
-        several => Some(several.iter().map(weighted).collect::<Keys>().into()),
+        several => Some(several.iter().map(weighted).collect::<KeyTable>().into()),
     }
 }
 

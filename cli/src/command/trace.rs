@@ -18,10 +18,10 @@ use overlay_control::{ControlClient, ControlError};
 
 use self::source::ask;
 use super::{Context, capture, flow, policy};
-use crate::args::TraceArgs as Words;
+use crate::args::TraceArgs;
 use crate::output::{CliError, CliResult, Output};
 
-pub(super) fn run(context: &mut Context<'_>, args: &Words) -> CliResult {
+pub(super) fn run(context: &mut Context<'_>, args: &TraceArgs) -> CliResult {
     if args.to.contains("://") {
         let trace = request::trace(context, args)?;
         return show(context.output, &trace, args).map(|()| exit_code(trace.outcome));
@@ -93,7 +93,7 @@ fn flow_of(trace: &Trace) -> CaptureRequest {
     CaptureRequest { filter, peer: None, container: None, verdict: None, back_ms: None, snaplen: 64 }
 }
 
-fn show(output: &mut Output, trace: &Trace, args: &Words) -> Result<(), CliError> {
+fn show(output: &mut Output, trace: &Trace, args: &TraceArgs) -> Result<(), CliError> {
     if output.json {
         return output.object("trace", trace);
     }
@@ -162,7 +162,7 @@ fn verdict(outcome: TraceOutcome) -> &'static str {
 }
 
 /// Shows the verdicts on real packets of the flow.
-fn watch(output: &mut Output, client: &mut ControlClient, args: &Words) -> Result<(), CliError> {
+fn watch(output: &mut Output, client: &mut ControlClient, args: &TraceArgs) -> Result<(), CliError> {
     let end = Instant::now() + args.watch;
     let mut seen = 0;
     output.flush()?;

@@ -185,10 +185,10 @@ impl RouteRequests {
 }
 
 fn missing_line(claim: &RouteClaim) -> Option<String> {
-    use overlay_routing::rib::ClaimRefusal as Why;
+    use overlay_routing::rib::ClaimRefusal;
     if claim.is_certified() {
         return crate::requests::routes::grants::grant_for(claim);
     }
-    matches!(claim.refusal, Some(Why::OutsideAllow | Why::TooLong { .. }))
+    matches!(claim.refusal, Some(ClaimRefusal::OutsideAllow | ClaimRefusal::TooLong { .. }))
         .then(|| format!("allow = [\"{}\"] for [[member]] name = \"{}\"", claim.prefix, claim.name))
 }

@@ -96,7 +96,7 @@ pub(crate) struct RunConstants {
 
 impl std::fmt::Debug for RunConstants {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Run").field("age", &self.age).finish_non_exhaustive()
+        f.debug_struct("RunConstants").field("age", &self.age).finish_non_exhaustive()
     }
 }
 

@@ -544,7 +544,7 @@ impl WireguardTunnel {
 
 impl fmt::Debug for WireguardTunnel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tunnel").field("sealed", &self.sealed).finish_non_exhaustive()
+        f.debug_struct("WireguardTunnel").field("sealed", &self.sealed).finish_non_exhaustive()
     }
 }
 

@@ -179,6 +179,6 @@ pub struct TlsCredential {
 
 impl fmt::Debug for TlsCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credential").field("origin", &self.origin).finish_non_exhaustive()
+        f.debug_struct("TlsCredential").field("origin", &self.origin).finish_non_exhaustive()
     }
 }

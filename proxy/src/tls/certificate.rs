@@ -48,7 +48,7 @@ pub(crate) struct PemBundle {
 
 impl fmt::Debug for PemBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bundle").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("PemBundle").field("name", &self.name).finish_non_exhaustive()
     }
 }
 

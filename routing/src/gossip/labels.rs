@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::document::ShardLimits;
-use overlay_wire::gossip::identities::LabelsByAddress as Published;
+use overlay_wire::gossip::identities::LabelsByAddress;
 use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, Record, RecordKey, RecordKind};
 use overlay_wire::membership::SerialNumber;
 use overlay_wire::{HostId, Prefix};
@@ -56,7 +56,7 @@ pub(super) struct LabelTable {
     /// The labels of this host's containers, as the driver gave them.
     given: ContainerLabels,
     /// The same, shortened to fit records and messages.
-    published: Published,
+    published: LabelsByAddress,
     /// The labels that the shortened ones lack.
     remainders: BTreeMap<IpAddr, RemainderParts>,
     /// The keys that shortened labels keep first.
@@ -75,7 +75,7 @@ impl LabelTable {
     }
 
     /// The labels of this host's containers, shortened to fit records and messages.
-    pub(super) fn own(&self) -> &Published {
+    pub(super) fn own(&self) -> &LabelsByAddress {
         &self.published
     }
 

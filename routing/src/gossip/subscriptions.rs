@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::LabelsByAddress as Published;
+use overlay_wire::gossip::identities::LabelsByAddress;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::{GossipMessage, LabelMessage};
 
@@ -260,7 +260,7 @@ impl PendingMessages {
     }
 }
 
-impl SubscriptionTopic for Published {
+impl SubscriptionTopic for LabelsByAddress {
     fn has(&self, address: &IpAddr) -> bool {
         self.contains_key(address)
     }

@@ -3,7 +3,7 @@
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::Definition;
-use overlay_routes::site::KeyTable as Keys;
+use overlay_routes::site::KeyTable;
 use overlay_wire::definition::DefinitionKind;
 use serde_json::json;
 
@@ -31,7 +31,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SharedSettingsArgs)
 
     definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
-            EditBase::Empty => Keys::new(),
+            EditBase::Empty => KeyTable::new(),
             EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
         };
         definition::set_list(&mut table, "hosts", &args.hosts);
@@ -40,7 +40,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SharedSettingsArgs)
 }
 
 fn list(context: &mut Context<'_>) -> Result<(), CliError> {
-    let mut sets = Keys::new();
+    let mut sets = KeyTable::new();
     let mut table = TextTable::new(&["SET", "KEYS"]);
     for (key, found) in definition::read_http(context, None)? {
         let Definition::Settings(keys) = found else { continue };

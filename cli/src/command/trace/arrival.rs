@@ -7,7 +7,7 @@ use overlay_control::codes::Code;
 
 use super::source;
 use super::tracer::packet;
-use crate::args::TraceArgs as Words;
+use crate::args::TraceArgs;
 use crate::command::Context;
 use crate::output::CliError;
 
@@ -29,7 +29,7 @@ pub(super) struct ProxyArrival {
 /// Traces the connection to the first of some addresses that the client can call.
 pub(super) fn connect(
     context: &mut Context<'_>,
-    args: &Words,
+    args: &TraceArgs,
     addresses: &[IpAddr],
     port: u16,
 ) -> Result<ClientConnection, CliError> {

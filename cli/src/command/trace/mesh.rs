@@ -16,14 +16,14 @@ use overlay_routes::{Reason, Rule, Site, ValidationError, forwarded, mesh, norma
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
 use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
-use crate::args::TraceArgs as Words;
+use crate::args::TraceArgs;
 use crate::command::Context;
 use crate::output::CliError;
 
 /// Traces the connection for a URL's host and port. `None` if they are those of no service and no container.
 pub(super) fn connect(
     context: &mut Context<'_>,
-    args: &Words,
+    args: &TraceArgs,
     (host, port): (&str, u16),
     is_inside: impl Fn(IpAddr) -> bool,
 ) -> Result<Option<Trace>, CliError> {
@@ -69,7 +69,7 @@ fn candidate_names(context: &mut Context<'_>, client: &str, host: &str) -> Vec<S
 /// Follows a request on a traced connection.
 pub(super) fn follow(
     context: &mut Context<'_>,
-    args: &Words,
+    args: &TraceArgs,
     head: Parts,
     mut connection: Trace,
 ) -> Result<Trace, CliError> {

@@ -24,11 +24,11 @@ use super::arrival::{self, ClientConnection};
 use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
 use super::visitor::{self, DnsClientKind};
 use super::{dns_challenge, gateway, mesh, url};
-use crate::args::TraceArgs as Words;
+use crate::args::TraceArgs;
 use crate::command::Context;
 use crate::output::CliError;
 
-pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, CliError> {
+pub(super) fn trace(context: &mut Context<'_>, args: &TraceArgs) -> Result<Trace, CliError> {
     let (mut head, scheme) = parse(args)?;
     let (host, port) =
         (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
@@ -148,7 +148,7 @@ impl<'a> ClusterProxies<'a> {
 /// Follows a request to a site. Without a connection, a client in the overlay is taken to call the site's likeliest address.
 fn through_site(
     context: &mut Context<'_>,
-    args: &Words,
+    args: &TraceArgs,
     cluster: ClusterProxies<'_>,
     mut head: Parts,
     scheme: Scheme,
@@ -294,7 +294,7 @@ fn receive_claims(settings: &ProxyDefinition, traced: &mut TracedRequest) -> Opt
 
 /// The trace that the controller of a cluster's Gateways allows. It knows no packets.
 fn through_gateways(
-    args: &Words,
+    args: &TraceArgs,
     (head, scheme): (Parts, Scheme),
     gateways: Vec<GatewayRouting>,
 ) -> Result<Trace, CliError> {
@@ -327,7 +327,7 @@ fn through_gateways(
     Ok(tracer.end(trace))
 }
 
-fn parse(args: &Words) -> Result<(Parts, Scheme), ApiError> {
+fn parse(args: &TraceArgs) -> Result<(Parts, Scheme), ApiError> {
     let usage = |why: String| {
         ApiError::new(
             Code::Usage,

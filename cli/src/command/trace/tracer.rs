@@ -14,7 +14,7 @@ use overlay_routes::values::RuleTarget;
 use overlay_routes::{Reason, Rule, Site, cors};
 use overlay_wire::policy::RequestCheck;
 
-use crate::args::TraceArgs as Words;
+use crate::args::TraceArgs;
 use crate::command::Context;
 use crate::output::CliError;
 use crate::units;
@@ -86,7 +86,7 @@ impl RequestTracer {
     }
 
     /// Follows the packets from the proxy to the login. If they are stopped, the trace ends there instead.
-    pub(super) fn reach_login(&mut self, context: &mut Context<'_>, args: &Words) -> Option<()> {
+    pub(super) fn reach_login(&mut self, context: &mut Context<'_>, args: &TraceArgs) -> Option<()> {
         let Some(LoginService { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take()
         else {
             return Some(());
@@ -164,7 +164,7 @@ impl RequestTracer {
     pub(super) fn reach(
         self,
         context: &mut Context<'_>,
-        (args, traced): (&Words, &mut TracedRequest),
+        (args, traced): (&TraceArgs, &mut TracedRequest),
         (from, to): (IpAddr, SocketAddr),
         trace: Trace,
     ) -> Result<Trace, CliError> {
@@ -231,7 +231,7 @@ impl RequestTracer {
 }
 
 /// The request to trace the first packet of a connection.
-pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call::Trace {
+pub(super) fn packet(args: &TraceArgs, from: &str, (to, port): (&str, u16)) -> call::Trace {
     let (from, to, source_port) = (from.to_owned(), to.to_owned(), args.sport);
     call::Trace(TraceRequest {
         from,
@@ -246,7 +246,7 @@ pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call:
 }
 
 /// A trace without steps.
-pub(super) fn begin(args: &Words, traced: &TracedRequest, to: IpAddr) -> Trace {
+pub(super) fn begin(args: &TraceArgs, traced: &TracedRequest, to: IpAddr) -> Trace {
     Trace {
         packet: format!("{} {} from {}", traced.head.method, args.to, traced.client),
         from: traced.client,

@@ -153,6 +153,6 @@ impl KeyAgreement {
 
 impl fmt::Debug for KeyAgreement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Agreement").field("is_wanted", &self.is_wanted()).finish_non_exhaustive()
+        f.debug_struct("KeyAgreement").field("is_wanted", &self.is_wanted()).finish_non_exhaustive()
     }
 }

@@ -235,7 +235,7 @@ impl OpeningKeys {
 
 impl fmt::Debug for CounterRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Run").field("next", &self.next).finish_non_exhaustive()
+        f.debug_struct("CounterRange").field("next", &self.next).finish_non_exhaustive()
     }
 }
 

@@ -135,6 +135,6 @@ impl HandshakeGuard {
 
 impl std::fmt::Debug for HandshakeGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Front").field("sources", &self.sources.len()).finish_non_exhaustive()
+        f.debug_struct("HandshakeGuard").field("sources", &self.sources.len()).finish_non_exhaustive()
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::LabelsByAddress as Published;
+use overlay_wire::gossip::identities::LabelsByAddress;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
 use overlay_wire::gossip::{GossipMessage, LabelMessage, LabelSet, RecordKind};
@@ -194,7 +194,7 @@ impl Gossip {
 
     /// Publishes this host's label records, or withdraws them while labels are shared on request. Returns how many addresses did not fit.
     fn publish_label_records(&mut self, now: Instant) -> usize {
-        let none = Published::new();
+        let none = LabelsByAddress::new();
         let identities = if self.sharing.current == SharingMode::OnRequest { &none } else { self.tables.labels.own() };
         let published = std::mem::take(&mut self.sharing.label_chunks);
         let placed = overlay_wire::gossip::identities::place(published, identities);
