@@ -1,4 +1,4 @@
-# Alert rules for the figures of overlayd; docs/reference/metrics.md lists them all. Works as it is with the job name `overlay`.
+# Alert rules for the metrics of overlayd; docs/reference/metrics.md lists them all. Works as it is with the job name `overlay`.
 # The Helm chart has rules of its own for Kubernetes, in dist/kubernetes/chart/files/alerts.yml.
 groups:
   - name: overlay

@@ -43,7 +43,7 @@ pub(crate) struct ServiceArgs {
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) vip: Vec<IpAddr>,
     /// How an instance is chosen: rr, random, least_conn, maglev, source_hash or ewma.
-    #[arg(long, value_name = "WAY")]
+    #[arg(long, value_name = "ALGORITHM")]
     pub(crate) lb: Option<BalancingAlgorithm>,
     /// How long a client keeps its instance after its last connection; 0s: not at all.
     #[arg(long, value_name = "TIME")]

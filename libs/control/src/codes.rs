@@ -136,8 +136,8 @@ codes! {
         "Please report it, with the journal.";
     Denied "DENIED" DENIED "The policy forbids the packet."
         "Run `overlayctl trace FROM TO --why-not`.";
-    WouldOpen "WOULD_OPEN" DENIED "With `--refuse-opening`, the change would open a way into the cluster, or might."
-        "Review the ways that it names, and run the command without that option.";
+    WouldOpen "WOULD_OPEN" DENIED "With `--refuse-opening`, the change would open an entry point to the cluster, or might."
+        "Review the entry points that it names, and run the command without that option.";
     NoRoute "NO_ROUTE" NO_ROUTE "No host owns the destination."
         "Run `overlayctl route why`.";
     PathDown "PATH_DOWN" PATH_DOWN "The destination's owner does not answer."

@@ -82,5 +82,5 @@ impl ReportPage {
 
 /// Runs a survey on a blocking thread.
 pub(crate) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| ended("survey of open ways"))
+    tokio::task::spawn_blocking(work).await.map_err(|_| ended("survey of entry points"))
 }

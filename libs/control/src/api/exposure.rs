@@ -213,7 +213,7 @@ impl ExposureChange {
             notes.extend(entry_points.iter().take(MAX_NOTED).map(|entry_point| format!("{verb} {entry_point}")));
             notes.extend(
                 (entry_points.len() > MAX_NOTED)
-                    .then(|| format!("{verb} {} more ways", entry_points.len() - MAX_NOTED)),
+                    .then(|| format!("{verb} {} more entry points", entry_points.len() - MAX_NOTED)),
             );
         }
         notes.extend(self.doubts.iter().map(|why| format!("cannot tell all that this opens: {why}")));

@@ -1,4 +1,4 @@
-// Every way into the cluster, or all that one source can reach. All hosts are asked for it, so that happens once for each visit.
+// Every entry point of the cluster, or all that one source can reach. All hosts are asked for it, so that happens once for each visit.
 
 import { ask } from '../data/api.js';
 import { make } from '../ui/dom.js';
@@ -41,7 +41,7 @@ function drawResult(result) {
     result.unanswered.map(({ host, why }) => make('p', null, marked('warn', `The entry points of ${host} are missing: ${why}`))),
     table(result.ways, [
       ['Who', ({ openness, who }) => marked(LEVELS[openness], who)],
-      ['Way', ({ kind, name, hosts }) => [`${kind.replace('_', ' ')} `, prose(name), note(firstNames(hosts))]],
+      ['Entry point', ({ kind, name, hosts }) => [`${kind.replace('_', ' ')} `, prose(name), note(firstNames(hosts))]],
       ['Leads to', drawDestination],
       ['Decided by', ({ decided_by: keys }) => prose(keys.join('; ')), 'wide'],
     ], { empty: 'Nothing is open.', rest: 'Run `overlayctl exposure` for all.' }),
@@ -55,7 +55,7 @@ function summary(route) {
   const result = results.get(route);
   if (!result || result instanceof Error) return undefined;
   if (route.query.get('from')) return `what ${route.query.get('from')} can reach`;
-  return `${many(result.ways.filter(({ openness }) => openness === 'anybody').length, 'way')} open to anybody`;
+  return `${many(result.ways.filter(({ openness }) => openness === 'anybody').length, 'entry point')} open to anybody`;
 }
 
 /** @type {View} */
