@@ -1,6 +1,15 @@
-//! Forwards queries for other names, trying one server after another. The source port, the id and the letter case are
-//! random, and a response is accepted only if it comes from the queried server and matches the query. Identical queries
-//! are not sent concurrently.
+//! Forwards queries for names outside the zone to the upstream servers, trying one server after another.
+//!
+//! These rules make a response hard to forge (RFC 5452):
+//!
+//! - The source port, the id and the letter case of the name are random.
+//! - A response is accepted only if it comes from the queried server and matches the query.
+//! - One query per question is forwarded at a time. Identical queries share its response, and others wait for it to end.
+//!
+//! Some servers *fold* case: they do not echo the name as it was sent. Once a server has shown that, the letter case is
+//! neither randomised nor checked for it.
+//!
+//! Everything here runs on the `names` thread. No `RefCell` stays borrowed across an `await`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -25,14 +34,14 @@ use crate::net::quota::ClientQuota;
 
 /// Timeout per query, including the wait for earlier queries with the same question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for finding out whether the outside has a container's name too. The Docker plugin waits a second.
+/// Timeout for finding out whether a container's name also exists upstream. The Docker plugin waits one second.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time for which case randomisation stays off for a server that folds case.
 const FOLDING_MEMORY: Duration = Duration::from_secs(24 * 3600);
 /// Consecutive queries answered only in the wrong case, after which a server counts as folding.
 const FOLDING_THRESHOLD: u32 = 3;
 /// The most case-folding servers that are remembered.
-const MAX_FOLDING: usize = 64;
+const MAX_FOLDING_SERVERS: usize = 64;
 /// Concurrent forwarded queries.
 pub(super) const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
@@ -41,15 +50,19 @@ pub(super) const REFUSED: u8 = 5;
 pub(super) const NXDOMAIN: u8 = 3;
 /// DNS response code: the server failed (RFC 1035).
 pub(super) const SERVFAIL: u8 = 2;
+/// DNS response code: success (RFC 1035).
+const NOERROR: u8 = 0;
 
 /// The state that all forwarded queries share.
 pub(super) struct DnsForwarder {
     parts: NameParts,
+    /// The rate limit of each client.
     limiter: RefCell<ForwardLimiter>,
     /// Slots for queries that are forwarded or wait for an identical one.
     slots: ClientQuota<IpAddr>,
     in_flight: InFlightQueries,
-    folding: CaseFoldingServers,
+    /// Servers whose only timely responses had the wrong letter case.
+    folding: RefCell<HashMap<IpAddr, FoldingEvidence>>,
 }
 
 /// The transport of the client's query.
@@ -61,142 +74,196 @@ pub(super) enum ClientTransport {
     Connection,
 }
 
-/// Servers whose only timely responses had the wrong letter case.
-type CaseFoldingServers = RefCell<HashMap<IpAddr, FoldingEvidence>>;
-
 /// Evidence that a server changes the case of names.
 #[derive(Debug, Clone, Copy, Default)]
 struct FoldingEvidence {
     /// Consecutive queries answered in the wrong case.
-    times: u32,
-    /// The time at which `times` reached [`FOLDING_THRESHOLD`].
-    since: Option<Instant>,
+    wrong_in_a_row: u32,
+    /// The time at which `wrong_in_a_row` last reached [`FOLDING_THRESHOLD`].
+    folding_since: Option<Instant>,
 }
 
 /// The reason why a query has no response.
 pub(super) enum ForwardError {
     /// Its client is over its quota or rate.
     OverLimit,
-    /// No server has responded in time.
+    /// No server could be reached, or none responded in time.
     Timeout,
 }
 
-/// Forwards a query for `asked`, or waits for an identical one in flight, and returns the response.
+/// Forwards `query`, whose question is `asked`, or waits for an identical query in flight.
+///
+/// The response has the id and the letter case of `query`.
 pub(super) async fn ask(
-    state: &DnsForwarder,
+    forwarder: &DnsForwarder,
     asked: &DnsQuestion,
     query: &[u8],
     client: IpAddr,
     transport: ClientTransport,
 ) -> Result<Vec<u8>, ForwardError> {
-    let counters = &state.parts.counters;
-    let servers =
-        state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
-    // Clients with different servers must not get each other's responses.
-    let mut cache_key = [&query_key(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
-    servers.iter().for_each(|server| put_ip(&mut cache_key, server.ip()));
-    let slot = state.slots.take(client);
-    let waiter = slot.as_ref().and_then(|_| state.in_flight.join(asked.clone(), cache_key, client));
-    let may_ask =
-        |waiter: &QueryWaiter<'_>| !waiter.is_first || state.limiter.borrow_mut().take(client, Instant::now());
-    let Some(waiter) = waiter.filter(may_ask) else {
+    let NameParts { counters, upstreams, internal_clients, .. } = &forwarder.parts;
+    let servers = upstreams.servers_for(asked, &engine_servers(&internal_clients.plumbing, client));
+    let key = sharing_key(query, transport, &servers);
+
+    let Some(_permit) = forwarder.slots.take(client) else {
+        counters.refused.fetch_add(1, Ordering::Relaxed);
+        return Err(ForwardError::OverLimit);
+    };
+    let Some(waiter) = forwarder.join_in_flight(asked, key, client) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
         return Err(ForwardError::OverLimit);
     };
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
-    let work = waiter.answer.get_or_init(|| async {
+
+    // Only one of the identical queries runs this block. If it is cancelled, another one takes its place.
+    let shared_response = waiter.answer.get_or_init(|| async {
         let _guard = waiter.upstream_lock.lock().await;
-        client::ask_in_order(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, transport))
+        client::ask_in_order(&servers, SERVER_TIMEOUT, |server| ask_server(forwarder, server, asked, query, transport))
             .await
             .ok()
     });
-    let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
-    answer.ok_or_else(|| {
+    let Ok(Some(response)) = timeout(QUERY_TIMEOUT, shared_response).await else {
         counters.failed.fetch_add(1, Ordering::Relaxed);
-        ForwardError::Timeout
-    })
+        return Err(ForwardError::Timeout);
+    };
+    Ok(as_asked(response, query))
+}
+
+/// Returns a key that is equal for queries that may share a response.
+///
+/// The transport is part of it, because a TCP client cannot use a truncated response. So are the servers, because
+/// clients with different servers must not get each other's responses.
+fn sharing_key(query: &[u8], transport: ClientTransport, servers: &[SocketAddr]) -> Vec<u8> {
+    let mut key = [&query_key(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
+    for server in servers {
+        put_ip(&mut key, server.ip());
+    }
+    key
 }
 
 /// Whether the upstream servers know a single label, in one of the host's search domains or by itself.
-pub(super) async fn exists_outside(state: &DnsForwarder, asked: &DnsQuestion, client: IpAddr) -> bool {
-    let search = async {
-        let domains = state.parts.upstreams.search_domains();
-        for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
-            let Some((_, searched)) = question(&query) else { continue };
-            if ask(state, &searched, &query, client, ClientTransport::Datagram)
-                .await
-                .is_ok_and(|response| has_records(&response))
-            {
-                return true;
-            }
+pub(super) async fn exists_outside(forwarder: &DnsForwarder, asked: &DnsQuestion, client: IpAddr) -> bool {
+    timeout(SEARCH_TIMEOUT, search_upstream(forwarder, asked, client)).await.unwrap_or(false)
+}
+
+async fn search_upstream(forwarder: &DnsForwarder, asked: &DnsQuestion, client: IpAddr) -> bool {
+    let domains = forwarder.parts.upstreams.search_domains();
+
+    // The empty domain stands for the label by itself.
+    for domain in domains.iter().map(String::as_str).chain([""]) {
+        let Some(query) = asked.searched_in(domain) else { continue };
+        let Some((_, searched)) = question(&query) else { continue };
+        if let Ok(response) = ask(forwarder, &searched, &query, client, ClientTransport::Datagram).await
+            && has_records(&response)
+        {
+            return true;
         }
-        false
-    };
-    timeout(SEARCH_TIMEOUT, search).await.unwrap_or(false)
+    }
+    false
+}
+
+/// Reads the RCODE, the low four bits of the header's fourth byte.
+pub(super) fn response_code(response: &[u8]) -> Option<u8> {
+    response.get(3).map(|flags| flags & 0x0f)
 }
 
 /// Whether the response code is NOERROR.
 pub(super) fn is_success(response: &[u8]) -> bool {
-    response.get(3).is_some_and(|flags| flags & 15 == 0)
+    response_code(response) == Some(NOERROR)
 }
 
-/// Whether a response has any record in its answer.
+/// Whether a response is a success with at least one answer record. Bytes 6 and 7 of the header count those.
 pub(super) fn has_records(response: &[u8]) -> bool {
     is_success(response) && response.get(6..8) != Some(&[0, 0])
 }
 
-/// Queries one server.
-async fn ask_one(
-    state: &DnsForwarder,
-    to: SocketAddr,
+/// Queries one server. The caller sets the timeout.
+async fn ask_server(
+    forwarder: &DnsForwarder,
+    server: SocketAddr,
     asked: &DnsQuestion,
     query: &[u8],
     transport: ClientTransport,
 ) -> io::Result<Vec<u8>> {
-    let server = to.ip();
-    let id = (OsRng.next_u32() >> 16) as u16;
-    let folds = state.folds(server);
-    let mut dice = [0; NAME_BITS_BYTES];
-    if !folds {
-        OsRng.fill_bytes(&mut dice);
-    }
-    let own = with_case(&with_id(query, id), &dice);
-    let spelling = WrongCaseGuard { state, server, is_wrong: Cell::new(false) };
-    let is_match = |bytes: &[u8]| {
-        let is_right = folds || is_spelled_alike(bytes, &own);
-        let is_answer = is_answer(bytes, id, asked);
-        spelling.is_wrong.set(spelling.is_wrong.get() || (is_answer && !is_right));
-        is_answer && is_right
+    let attempt = UpstreamAttempt::new(forwarder, server, asked, query);
+    let response = tokio::select! {
+        response = attempt.exchange(transport) => response?,
+        () = attempt.give_up_on_wrong_case() => return Err(io::ErrorKind::TimedOut.into()),
     };
 
-    let exchange = async {
-        match transport {
-            ClientTransport::Datagram => client::over_udp(to, &own, is_match).await,
-            ClientTransport::Connection => client::exchange(to, &own, is_match).await,
-        }
-    };
-    // A server that has answered in the wrong case is not slow, so it does not get the whole time.
-    let given_up = async {
-        tokio::time::sleep(NEXT_SERVER_AFTER).await;
-        if spelling.is_wrong.get() { Err(io::ErrorKind::TimedOut.into()) } else { std::future::pending().await }
-    };
-    let response = tokio::select! { response = exchange => response, response = given_up => response }?;
-    spelling.is_wrong.set(false);
-    state.note_right_case(server);
+    // The real response has arrived, so any in the wrong case before it do not count against the server.
+    attempt.saw_wrong_case.set(false);
+    forwarder.note_right_case(server.ip());
     Ok(response)
 }
 
-/// Notes a server that has answered only in the wrong case, however the wait for it ends.
-struct WrongCaseGuard<'a> {
-    state: &'a DnsForwarder,
-    server: IpAddr,
-    is_wrong: Cell<bool>,
+/// One query to one server.
+///
+/// If the server has responded only in the wrong case, dropping this notes that. A timeout or another server's response
+/// can cancel the wait, so there is no other place for it.
+struct UpstreamAttempt<'a> {
+    forwarder: &'a DnsForwarder,
+    server: SocketAddr,
+    asked: &'a DnsQuestion,
+    id: u16,
+    /// The client's query, with our own id and letter case.
+    query: Vec<u8>,
+    server_folds_case: bool,
+    /// Whether a response has matched in everything but its letter case.
+    saw_wrong_case: Cell<bool>,
 }
 
-impl Drop for WrongCaseGuard<'_> {
+impl<'a> UpstreamAttempt<'a> {
+    fn new(forwarder: &'a DnsForwarder, server: SocketAddr, asked: &'a DnsQuestion, query: &[u8]) -> Self {
+        let id = (OsRng.next_u32() >> 16) as u16;
+        let server_folds_case = forwarder.folds_case(server.ip());
+
+        // Each bit that is set flips the case of one letter.
+        let mut case_bits = [0; NAME_BITS_BYTES];
+        if !server_folds_case {
+            OsRng.fill_bytes(&mut case_bits);
+        }
+
+        let query = with_case(&with_id(query, id), &case_bits);
+        Self { forwarder, server, asked, id, query, server_folds_case, saw_wrong_case: Cell::new(false) }
+    }
+
+    /// Sends the query over UDP and waits for its response. For a TCP client, a truncated one is fetched again over TCP.
+    async fn exchange(&self, transport: ClientTransport) -> io::Result<Vec<u8>> {
+        match transport {
+            ClientTransport::Datagram => {
+                client::over_udp(self.server, &self.query, |response| self.accepts(response)).await
+            }
+            ClientTransport::Connection => {
+                client::exchange(self.server, &self.query, |response| self.accepts(response)).await
+            }
+        }
+    }
+
+    /// Whether a message is the response to this query. Remembers one that differs only in its letter case.
+    fn accepts(&self, response: &[u8]) -> bool {
+        let has_right_case = self.server_folds_case || is_spelled_alike(response, &self.query);
+        let matches_query = is_answer(response, self.id, self.asked);
+        if matches_query && !has_right_case {
+            self.saw_wrong_case.set(true);
+        }
+        matches_query && has_right_case
+    }
+
+    /// Completes after [`NEXT_SERVER_AFTER`] if a response in the wrong case has arrived by then, and otherwise never.
+    /// Such a server is not slow, so waiting for its whole timeout would not help.
+    async fn give_up_on_wrong_case(&self) {
+        tokio::time::sleep(NEXT_SERVER_AFTER).await;
+        if !self.saw_wrong_case.get() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Drop for UpstreamAttempt<'_> {
     fn drop(&mut self) {
-        if self.is_wrong.get() {
-            self.state.note_wrong_case(self.server);
+        if self.saw_wrong_case.get() {
+            self.forwarder.note_wrong_case(self.server.ip());
         }
     }
 }
@@ -208,32 +275,46 @@ impl DnsForwarder {
             limiter: RefCell::default(),
             slots: ClientQuota::fair(MAX_FORWARDED),
             in_flight: InFlightQueries::default(),
-            folding: CaseFoldingServers::default(),
+            folding: RefCell::default(),
         }
     }
 
-    fn folds(&self, server: IpAddr) -> bool {
-        let since = self.folding.borrow().get(&server).and_then(|folds| folds.since);
+    /// Joins an identical query in flight, or registers a new one. Returns `None` if the client is over a limit.
+    fn join_in_flight(&self, asked: &DnsQuestion, key: Vec<u8>, client: IpAddr) -> Option<QueryWaiter<'_>> {
+        let waiter = self.in_flight.join(asked.clone(), key, client)?;
+
+        // Sharing a response costs the upstream servers nothing, so only a new query counts towards the rate.
+        if waiter.is_first && !self.limiter.borrow_mut().take(client, Instant::now()) {
+            return None;
+        }
+        Some(waiter)
+    }
+
+    fn folds_case(&self, server: IpAddr) -> bool {
+        let since = self.folding.borrow().get(&server).and_then(|evidence| evidence.folding_since);
         since.is_some_and(|since| since.elapsed() < FOLDING_MEMORY)
     }
 
-    /// One response in the right case, even among forged ones, proves that the server preserves case.
+    /// Forgets the evidence against a server. One response in the right case, even among forged ones, proves that it
+    /// preserves case.
     fn note_right_case(&self, server: IpAddr) {
-        if !self.folds(server) {
+        // The case is not checked for a server that counts as folding, so its responses prove nothing.
+        if !self.folds_case(server) {
             self.folding.borrow_mut().remove(&server);
         }
     }
 
     fn note_wrong_case(&self, server: IpAddr) {
         let mut folding = self.folding.borrow_mut();
-        // Servers come and go with the host's configuration.
-        if folding.len() >= MAX_FOLDING {
+        // Servers come and go with the host's configuration, so a full table starts afresh.
+        if folding.len() >= MAX_FOLDING_SERVERS {
             folding.clear();
         }
-        let folds = folding.entry(server).or_default();
-        folds.times += 1;
-        if folds.times >= FOLDING_THRESHOLD {
-            *folds = FoldingEvidence { times: 0, since: Some(Instant::now()) };
+
+        let evidence = folding.entry(server).or_default();
+        evidence.wrong_in_a_row += 1;
+        if evidence.wrong_in_a_row >= FOLDING_THRESHOLD {
+            *evidence = FoldingEvidence { wrong_in_a_row: 0, folding_since: Some(Instant::now()) };
         }
     }
 }
