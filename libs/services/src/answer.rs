@@ -1,7 +1,10 @@
-//! From the bytes of a query to the bytes of an answer.
+//! Answers a DNS query from the zone: the bytes of a query go in, and the bytes of a response come out.
 //!
-//! RFC 1035, 2308 (negative answers), 6891 (EDNS), 8020 (empty non-terminals), 8482 (ANY). An answer that does not fit
-//! is cut at a record boundary and marked as truncated.
+//! `answer_within` checks the query, `ResponseDraft::resolve` looks its name up, and `ResponseDraft::write_sections`
+//! writes every response. A response never exceeds the size that the client accepts. One that does not fit is cut at a
+//! record boundary, and over UDP it is marked as truncated.
+//!
+//! The standards are RFC 1035, 2308 (negative answers), 6891 (EDNS), 8020 (empty non-terminals) and 8482 (ANY).
 
 use std::net::IpAddr;
 
@@ -9,6 +12,7 @@ use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::StaticCompressor;
 use domain::base::name::{ParsedName, ToLabelIter};
 use domain::base::opt::UnknownOptData;
+use domain::base::rdata::ComposeRecordData;
 use domain::base::{CharStr, Message, MessageBuilder, Question, Serial, ToName, Ttl};
 use domain::rdata::{A, Aaaa, Hinfo, Ns, Ptr, Soa, Srv};
 use overlay_wire::dns_relay::{OPTION_CODE, RelayedLink};
@@ -17,26 +21,29 @@ use crate::addresses::NameAddresses;
 use crate::service_names::{ServiceDnsData, SrvTarget};
 use crate::zone::{DnsZone, WireName, ZoneLookup, below};
 
-/// The largest answer over TCP, in bytes.
+/// The largest response over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;
-/// The largest UDP answer to a client that advertises no size (RFC 1035) or is not on this host.
-const PLAIN_BYTES: u16 = 512;
-/// The message size that we advertise.
-const OUR_BYTES: u16 = 1232;
-/// Room for our OPT record: root, type, class, TTL, length.
+/// The size of a UDP response that every client accepts (RFC 1035). EDNS can only raise it.
+const MIN_UDP_BYTES: u16 = 512;
+/// The UDP message size that our OPT record advertises.
+const ADVERTISED_UDP_BYTES: u16 = 1232;
+/// The size of our OPT record: root name, type, class, TTL and length.
 const OPT_BYTES: usize = 11;
-/// How long clients may cache a positive or negative answer.
-const TTL: Ttl = Ttl::from_secs(30);
-/// How long clients may cache instances, which change often.
-const MOVING_TTL: Ttl = Ttl::from_secs(1);
+/// A name has at most 255 bytes, and each label takes at least two.
+const MAX_LABELS: usize = 128;
+/// The TTL of records that rarely change.
+const STABLE_TTL: Ttl = Ttl::from_secs(30);
+/// The TTL of records that may change at any moment, such as instances and short names.
+const VOLATILE_TTL: Ttl = Ttl::from_secs(1);
+/// The TTL of a negative answer.
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 
 /// The transport of a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DnsTransport {
-    /// In a datagram; the answer has at most this many bytes.
+    /// In a datagram.
     Udp {
-        /// The ceiling.
+        /// The server's limit on the response, in bytes. It applies even if the client advertises more.
         ceiling: u16,
     },
     /// On a connection.
@@ -57,7 +64,8 @@ pub struct QueryClient {
 pub enum QueryOutcome {
     /// Send these bytes to the client.
     Reply(Vec<u8>),
-    /// A negative answer. Send it once this host has heard from all others, because one of them may have the name.
+    /// A negative answer, or one that has only containers outside the client's networks. Send it once this host has heard
+    /// from all others, because one of them may have the name.
     Denial(Vec<u8>),
     /// A valid query for a name that is not ours.
     Elsewhere,
@@ -75,15 +83,35 @@ impl QueryOutcome {
     }
 }
 
-/// The sections of an answer before they are written.
+/// The header and the size limit of a response whose records are still to be written.
 struct ResponseDraft<'a> {
-    message: &'a Message<[u8]>,
+    query: &'a Message<[u8]>,
     rcode: OptRcode,
-    is_ours: bool,
-    /// The client speaks EDNS.
-    edns: bool,
-    limit: usize,
+    /// The AA bit.
+    is_authoritative: bool,
+    /// Whether the query has an OPT record. The response then gets one too.
+    has_edns: bool,
+    max_bytes: usize,
     is_tcp: bool,
+}
+
+/// A written response.
+struct WrittenResponse {
+    outcome: QueryOutcome,
+    /// Whether all answer records and additional records fitted.
+    is_complete: bool,
+}
+
+/// A question, with the zone that answers it.
+struct ZoneQuestion<'a> {
+    zone: &'a DnsZone,
+    /// The name as the client spelled it.
+    name: &'a ParsedName<&'a [u8]>,
+    /// The name's labels, leftmost first and without the root.
+    labels: &'a [&'a [u8]],
+    record_type: Rtype,
+    /// Chooses the address that comes first.
+    rotation: usize,
 }
 
 /// Answers one query. `rotation` rotates the order of addresses.
@@ -92,7 +120,8 @@ pub fn answer(zone: &DnsZone, query: &[u8], client: QueryClient, rotation: usize
     answer_within(zone, query, client, rotation, None)
 }
 
-/// Answers a query for which [`answer`] has no container, from those of other networks that the client may reach.
+/// Answers like [`answer`], but looks a short name up in all networks. It finds only the containers for which
+/// `may_reach(client, container)` holds.
 #[must_use]
 pub fn answer_from_other_networks(
     zone: &DnsZone,
@@ -105,81 +134,106 @@ pub fn answer_from_other_networks(
 }
 
 /// Returns the container on whose behalf this host asks, by the address of its best link.
+///
+/// The Docker plugin relays its containers' queries, and names the container in an EDNS option.
 #[must_use]
 pub fn relayed_for(zone: &DnsZone, query: &[u8], client: IpAddr) -> Option<IpAddr> {
-    Some(relayed_links(zone, Message::from_slice(query).ok()?, client)?.first()?.address)
+    let message = Message::from_slice(query).ok()?;
+    let links = relayed_links(zone, message, client)?;
+    Some(links.first()?.address)
 }
 
+/// Reads the container's links from a relayed query, best first.
 fn relayed_links<'a>(zone: &DnsZone, message: &'a Message<[u8]>, client: IpAddr) -> Option<Vec<RelayedLink<'a>>> {
-    let opt = zone.may_relay(client).then(|| message.opt())??;
-    let option = opt
-        .opt()
-        .iter::<UnknownOptData<_>>()
-        .flatten()
-        .last()
-        .filter(|option| option.code().to_int() == OPTION_CODE)?;
-    // The option ends the message.
+    // Otherwise a container could pose as another one.
+    if !zone.may_relay(client) {
+        return None;
+    }
+
+    let opt = message.opt()?;
+    let option = opt.opt().iter::<UnknownOptData<_>>().flatten().last()?;
+    if option.code().to_int() != OPTION_CODE {
+        return None;
+    }
+
+    // The option ends the message, so its data is the message's last bytes.
     let bytes = message.as_slice();
-    RelayedLink::parse_all(bytes.get(bytes.len().checked_sub(option.as_slice().len())?..)?).ok()
+    let start = bytes.len().checked_sub(option.as_slice().len())?;
+    RelayedLink::parse_all(bytes.get(start..)?).ok()
 }
 
-/// The test of which containers in other networks a client may reach, if those count.
+/// The test of whether a client may reach a container. With `None`, short names stay within the client's own networks.
 type OtherNetworks<'a> = Option<&'a dyn Fn(IpAddr, IpAddr) -> bool>;
 
+/// Checks that a message is a query of a kind that we serve, and answers it.
 fn answer_within(
     zone: &DnsZone,
     query: &[u8],
     client: QueryClient,
     rotation: usize,
-    others: OtherNetworks<'_>,
+    other_networks: OtherNetworks<'_>,
 ) -> QueryOutcome {
     let Ok(message) = Message::from_slice(query) else { return QueryOutcome::Nothing };
     let header = message.header();
+    // Responding to a response could start a loop between two servers.
     if header.qr() {
         return QueryOutcome::Nothing;
     }
+
     let opt = message.opt();
-    let asked = opt.as_ref().map_or(PLAIN_BYTES, |opt| opt.udp_payload_size().max(PLAIN_BYTES));
-    let limit = match client.transport {
-        DnsTransport::Udp { ceiling } => usize::from(asked.min(ceiling.max(PLAIN_BYTES))),
+    let client_max_bytes = opt.as_ref().map_or(MIN_UDP_BYTES, |opt| opt.udp_payload_size().max(MIN_UDP_BYTES));
+    let max_bytes = match client.transport {
+        DnsTransport::Udp { ceiling } => usize::from(client_max_bytes.min(ceiling.max(MIN_UDP_BYTES))),
         DnsTransport::Tcp => MAX_TCP_BYTES,
     };
-    let is_tcp = client.transport == DnsTransport::Tcp;
-    let mut draft =
-        ResponseDraft { message, rcode: OptRcode::NOERROR, is_ours: false, edns: opt.is_some(), limit, is_tcp };
-    let refuse = |draft: &mut ResponseDraft<'_>, rcode: OptRcode| {
-        draft.rcode = rcode;
-        draft.write(|_| true, |_| true)
+    let mut draft = ResponseDraft {
+        query: message,
+        rcode: OptRcode::NOERROR,
+        is_authoritative: false,
+        has_edns: opt.is_some(),
+        max_bytes,
+        is_tcp: client.transport == DnsTransport::Tcp,
     };
+
     if header.opcode() != Opcode::QUERY {
-        return refuse(&mut draft, OptRcode::NOTIMP);
+        return draft.write_error(OptRcode::NOTIMP);
     }
-    let Ok(question) = message.sole_question() else { return refuse(&mut draft, OptRcode::FORMERR) };
+    let Ok(question) = message.sole_question() else { return draft.write_error(OptRcode::FORMERR) };
     if opt.is_some_and(|opt| opt.version() > 0) {
-        return refuse(&mut draft, OptRcode::BADVERS);
+        return draft.write_error(OptRcode::BADVERS);
     }
     if question.qclass() != Class::IN || matches!(question.qtype(), Rtype::AXFR | Rtype::IXFR) {
-        return refuse(&mut draft, OptRcode::REFUSED);
+        return draft.write_error(OptRcode::REFUSED);
     }
-    draft.is_ours = true;
-    draft.found(zone, &question, client.address, rotation, others)
+
+    draft.is_authoritative = true;
+    draft.resolve(zone, &question, client.address, rotation, other_networks)
 }
 
-/// An answer with only a response code, for a query that could not be answered.
+/// Makes a response with only a response code, for a query that could not be answered.
 #[must_use]
 pub fn failure(query: &[u8], rcode: u8) -> Option<Vec<u8>> {
-    let message = Message::from_slice(query).ok().filter(|message| !message.header().qr())?;
-    let (edns, limit) = (message.opt().is_some(), usize::from(PLAIN_BYTES));
-    let rcode = OptRcode::from_rcode(Rcode::masked_from_int(rcode));
-    let draft = ResponseDraft { message, rcode, is_ours: false, edns, limit, is_tcp: false };
-    let QueryOutcome::Reply(bytes) = draft.write(|_| true, |_| true) else { return None };
+    let message = Message::from_slice(query).ok()?;
+    if message.header().qr() {
+        return None;
+    }
+
+    let draft = ResponseDraft {
+        query: message,
+        rcode: OptRcode::from_rcode(Rcode::masked_from_int(rcode)),
+        is_authoritative: false,
+        has_edns: message.opt().is_some(),
+        max_bytes: usize::from(MIN_UDP_BYTES),
+        is_tcp: false,
+    };
+    let QueryOutcome::Reply(bytes) = draft.write_empty() else { return None };
     Some(bytes)
 }
 
 impl NameAddresses {
     /// Whether there are addresses of the queried type.
-    fn has(&self, kind: Rtype) -> bool {
-        match kind {
+    fn has(&self, record_type: Rtype) -> bool {
+        match record_type {
             Rtype::A => !self.v4.is_empty(),
             Rtype::AAAA => !self.v6.is_empty(),
             _ => false,
@@ -192,15 +246,16 @@ type AdditionalSection = domain::base::message_builder::AdditionalBuilder<Static
 type AuthoritySection = domain::base::message_builder::AuthorityBuilder<StaticCompressor<Vec<u8>>>;
 
 impl ResponseDraft<'_> {
-    fn found(
+    /// Looks the question's name up, and writes the response unless the name belongs to another server.
+    fn resolve(
         mut self,
         zone: &DnsZone,
         question: &Question<ParsedName<&[u8]>>,
         client: IpAddr,
         rotation: usize,
-        others: OtherNetworks<'_>,
+        other_networks: OtherNetworks<'_>,
     ) -> QueryOutcome {
-        let mut labels: [&[u8]; 128] = [&[]; 128];
+        let mut labels: [&[u8]; MAX_LABELS] = [&[]; MAX_LABELS];
         let mut count = 0;
         for label in question.qname().iter_labels().filter(|label| !label.is_root()) {
             let Some(slot) = labels.get_mut(count) else { break };
@@ -208,224 +263,271 @@ impl ResponseDraft<'_> {
             count += 1;
         }
         let labels = &labels[..count];
-        let (name, kind) = (question.qname(), question.qtype());
-        let links = relayed_links(zone, self.message, client).unwrap_or_default();
+        let record_type = question.qtype();
+        let asked = ZoneQuestion { zone, name: question.qname(), labels, record_type, rotation };
+
+        // A relayed query is answered as if its container had sent it.
+        let links = relayed_links(zone, self.query, client).unwrap_or_default();
         let client = links.first().map_or(client, |link| link.address);
-        // The public records of the type HTTPS could lead a browser past the proxy. Mail and challenges stay outside.
-        if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::HTTPS)
+
+        // A private site's name leads to its proxies. HTTPS queries get an empty answer, because the public records could
+        // lead a browser past the proxy. Other types, such as those for mail and ACME challenges, are left to the outside.
+        if matches!(record_type, Rtype::A | Rtype::AAAA | Rtype::HTTPS)
             && let Some(proxies) = zone.find_private_site(labels, client)
         {
-            return self
-                .write(|answers| !proxies.has(kind) || push(answers, name, kind, TTL, proxies, rotation), |_| true);
+            return self.write_addresses(&asked, STABLE_TTL, proxies);
         }
 
         let found = zone.find(labels, client);
-        if kind == Rtype::ANY && !matches!(found, ZoneLookup::Empty | ZoneLookup::Nothing | ZoneLookup::Elsewhere) {
-            return self.write(|answers| push_any(answers, name), |_| true);
+        if record_type == Rtype::ANY
+            && !matches!(found, ZoneLookup::Empty | ZoneLookup::Nothing | ZoneLookup::Elsewhere)
+        {
+            return self.write_answers(|answers| push_any(answers, asked.name));
         }
+
         match found {
             // Only the server of a podman bridge knows these. A refusal makes the resolver try it next; a negative
             // answer from outside would not.
             ZoneLookup::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
-                (self.rcode, self.is_ours) = (OptRcode::REFUSED, false);
-                self.write(|_| true, |_| true)
+                self.is_authoritative = false;
+                self.write_error(OptRcode::REFUSED)
             }
-            // Other types belong to the outside, where an alias such as `example.com` has them. Docker's resolver does the same.
-            ZoneLookup::Elsewhere if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX) => {
-                let short = match others {
+            // A name outside the zone may be a container's short name. As in Docker's resolver, that hides only these three
+            // types, so an alias such as `example.com` keeps its other public records.
+            ZoneLookup::Elsewhere if matches!(record_type, Rtype::A | Rtype::AAAA | Rtype::MX) => {
+                let containers = match other_networks {
                     Some(may_reach) => zone.find_reachable(labels, client, may_reach),
                     None if links.is_empty() => zone.find_short(labels, client),
                     None => zone.find_relayed(labels, &links),
                 };
-                let Some(addresses) = short else { return QueryOutcome::Elsewhere };
-                self.is_ours = false;
-                self.write(
-                    |answers| !addresses.has(kind) || push(answers, name, kind, MOVING_TTL, &addresses, rotation),
-                    |_| true,
-                )
+                let Some(addresses) = containers else { return QueryOutcome::Elsewhere };
+                self.is_authoritative = false;
+                self.write_addresses(&asked, VOLATILE_TTL, &addresses)
             }
             ZoneLookup::Elsewhere => QueryOutcome::Elsewhere,
-            ZoneLookup::Addresses(addresses) if addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, TTL, &addresses, rotation), |_| true)
+            found => self.write_found(&asked, found),
+        }
+    }
+
+    /// Writes the response for a name inside the zone.
+    fn write_found(mut self, asked: &ZoneQuestion<'_>, found: ZoneLookup<'_>) -> QueryOutcome {
+        let record_type = asked.record_type;
+        match found {
+            ZoneLookup::Addresses(addresses) if addresses.has(record_type) => {
+                self.write_addresses(asked, STABLE_TTL, &addresses)
             }
-            // A container in one of the client's networks may start, or become known, at any moment.
-            ZoneLookup::Far(addresses) if addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, rotation), |_| true).into_denial()
+            // Only other networks have a container of this name. One in the client's own networks would take precedence,
+            // and it may start, or become known, at any moment.
+            ZoneLookup::Far(addresses) if addresses.has(record_type) => {
+                self.write_addresses(asked, VOLATILE_TTL, addresses).into_denial()
             }
-            ZoneLookup::Far(_) if matches!(kind, Rtype::A | Rtype::AAAA) => self.nothing(zone, labels).into_denial(),
-            ZoneLookup::Address(IpAddr::V4(v4)) if kind == Rtype::A => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, A::new(v4))).is_ok(), |_| true)
+            ZoneLookup::Far(_) if matches!(record_type, Rtype::A | Rtype::AAAA) => {
+                self.write_negative(asked).into_denial()
             }
-            ZoneLookup::Address(IpAddr::V6(v6)) if kind == Rtype::AAAA => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, Aaaa::new(v6))).is_ok(), |_| true)
+            ZoneLookup::Address(IpAddr::V4(ip)) if record_type == Rtype::A => self.write_record(asked, A::new(ip)),
+            ZoneLookup::Address(IpAddr::V6(ip)) if record_type == Rtype::AAAA => {
+                self.write_record(asked, Aaaa::new(ip))
             }
-            ZoneLookup::Service(record) => self.service(zone, labels, name, kind, &record, rotation),
-            ZoneLookup::Pointer(target) if kind == Rtype::PTR => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, Ptr::new(&target))).is_ok(), |_| true)
-            }
-            ZoneLookup::Apex if kind == Rtype::SOA => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, soa(zone))).is_ok(), |_| true)
-            }
-            ZoneLookup::Apex if kind == Rtype::NS => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, Ns::new(&zone.server))).is_ok(), |_| true)
-            }
+            ZoneLookup::Service(service) => self.write_service(asked, &service),
+            ZoneLookup::Pointer(target) if record_type == Rtype::PTR => self.write_record(asked, Ptr::new(&target)),
+            ZoneLookup::Apex if record_type == Rtype::SOA => self.write_record(asked, soa(asked.zone)),
+            ZoneLookup::Apex if record_type == Rtype::NS => self.write_record(asked, Ns::new(&asked.zone.server)),
             ZoneLookup::Nothing => {
                 self.rcode = OptRcode::NXDOMAIN;
-                self.nothing(zone, labels).into_denial()
+                self.write_negative(asked).into_denial()
             }
-            _ => self.nothing(zone, labels),
+            // The name exists, but has no record of this type (NODATA).
+            _ => self.write_negative(asked),
         }
     }
 
-    /// A negative answer, with how long it may be cached.
-    fn nothing(&self, zone: &DnsZone, labels: &[&[u8]]) -> QueryOutcome {
-        let apex = zone.zone_of(labels);
-        self.write(|_| true, |authority| authority.push((apex, Class::IN, NEGATIVE_TTL, soa(zone))).is_ok())
-    }
-
-    /// Answers for a service's name. Addresses of instances are kept for a second only.
-    fn service(
-        &self,
-        zone: &DnsZone,
-        labels: &[&[u8]],
-        name: &ParsedName<&[u8]>,
-        kind: Rtype,
-        record: &ServiceDnsData,
-        rotation: usize,
-    ) -> QueryOutcome {
-        let ttl = if record.is_moving { MOVING_TTL } else { TTL };
-        let (v4, v6) = (&record.addresses.v4, &record.addresses.v6);
-        match kind {
-            Rtype::A | Rtype::AAAA if record.addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, ttl, &record.addresses, rotation), |_| true)
+    /// Writes the response for a service's name.
+    fn write_service(&self, asked: &ZoneQuestion<'_>, service: &ServiceDnsData) -> QueryOutcome {
+        let ttl = if service.is_moving { VOLATILE_TTL } else { STABLE_TTL };
+        let addresses = &service.addresses;
+        match asked.record_type {
+            Rtype::A | Rtype::AAAA if addresses.has(asked.record_type) => self.write_addresses(asked, ttl, addresses),
+            Rtype::SRV if !service.targets.is_empty() => self.write_srv(asked, &service.targets),
+            // If a service has an address in one family, no client needs to wait for the other.
+            Rtype::A | Rtype::AAAA if !(addresses.v4.is_empty() && addresses.v6.is_empty()) => {
+                self.write_negative(asked)
             }
-            Rtype::SRV if !record.targets.is_empty() => self.targets(zone, labels, name, &record.targets),
-            // If a service has an address in one family, no client needs the other.
-            Rtype::A | Rtype::AAAA if !(v4.is_empty() && v6.is_empty()) => self.nothing(zone, labels),
-            Rtype::A | Rtype::AAAA | Rtype::SRV => self.nothing(zone, labels).into_denial(),
-            _ => self.nothing(zone, labels),
+            // Another host may have instances that we have not heard of.
+            Rtype::A | Rtype::AAAA | Rtype::SRV => self.write_negative(asked).into_denial(),
+            _ => self.write_negative(asked),
         }
     }
 
-    /// Instances with their ports, plus their addresses if everything fits.
-    fn targets(
-        &self,
-        zone: &DnsZone,
-        labels: &[&[u8]],
-        name: &ParsedName<&[u8]>,
-        targets: &[SrvTarget],
-    ) -> QueryOutcome {
+    /// Writes an SRV record for each instance, plus the instances' addresses if everything fits.
+    fn write_srv(&self, asked: &ZoneQuestion<'_>, targets: &[SrvTarget]) -> QueryOutcome {
         let hosts: Vec<WireName> =
-            targets.iter().filter_map(|target| zone.address_name(target.address, labels)).collect();
-        let push = |answers: &mut AnswerSection| {
-            targets.iter().zip(&hosts).all(|(target, host)| {
-                let srv = Srv::new(target.priority, target.weight, target.port, host);
-                answers.push((name, Class::IN, MOVING_TTL, srv)).is_ok()
-            })
-        };
-        let beside = |additional: &mut AdditionalSection| {
-            targets.iter().zip(&hosts).all(|(target, host)| match target.address {
-                IpAddr::V4(ip) => additional.push((host, Class::IN, MOVING_TTL, A::new(ip))).is_ok(),
-                IpAddr::V6(ip) => additional.push((host, Class::IN, MOVING_TTL, Aaaa::new(ip))).is_ok(),
-            })
-        };
-        match self.write_all(push, |_| true, beside) {
-            (whole, true) => whole,
-            // Omit the addresses: a client can query them, but cannot guess missing instances.
-            (_, false) => self.write(push, |_| true),
+            targets.iter().filter_map(|target| asked.zone.address_name(target.address, asked.labels)).collect();
+
+        let with_addresses = self.write_sections(
+            |answers| push_srv(answers, asked.name, targets, &hosts),
+            |_| true,
+            |additional| push_target_addresses(additional, targets, &hosts),
+        );
+        if with_addresses.is_complete {
+            return with_addresses.outcome;
         }
+
+        // Omit the addresses: a client can query them, but cannot guess missing instances.
+        self.write_answers(|answers| push_srv(answers, asked.name, targets, &hosts))
     }
 
-    fn write(
-        &self,
-        answers: impl FnOnce(&mut AnswerSection) -> bool,
-        authorities: impl FnOnce(&mut AuthoritySection) -> bool,
-    ) -> QueryOutcome {
-        self.write_all(answers, authorities, |_| true).0
+    /// Writes the addresses of the queried type. If there are none, the answer section stays empty.
+    fn write_addresses(&self, asked: &ZoneQuestion<'_>, ttl: Ttl, addresses: &NameAddresses) -> QueryOutcome {
+        if !addresses.has(asked.record_type) {
+            return self.write_empty();
+        }
+        self.write_answers(|answers| push_addresses(answers, asked, ttl, addresses))
     }
 
-    /// Writes the answer, with as many whole records as fit, and reports whether all did.
-    fn write_all(
+    fn write_record(&self, asked: &ZoneQuestion<'_>, data: impl ComposeRecordData) -> QueryOutcome {
+        self.write_answers(|answers| answers.push((asked.name, Class::IN, STABLE_TTL, data)).is_ok())
+    }
+
+    /// Writes a negative answer. Its SOA record tells the client how long to cache it (RFC 2308).
+    fn write_negative(&self, asked: &ZoneQuestion<'_>) -> QueryOutcome {
+        let apex = asked.zone.zone_of(asked.labels);
+        let written = self.write_sections(
+            |_| true,
+            |authority| authority.push((apex, Class::IN, NEGATIVE_TTL, soa(asked.zone))).is_ok(),
+            |_| true,
+        );
+        written.outcome
+    }
+
+    fn write_error(mut self, rcode: OptRcode) -> QueryOutcome {
+        self.rcode = rcode;
+        self.write_empty()
+    }
+
+    fn write_empty(&self) -> QueryOutcome {
+        self.write_answers(|_| true)
+    }
+
+    fn write_answers(&self, push_answers: impl FnOnce(&mut AnswerSection) -> bool) -> QueryOutcome {
+        self.write_sections(push_answers, |_| true, |_| true).outcome
+    }
+
+    /// Writes the response, with as many whole records as fit.
+    ///
+    /// Each function fills one section, and returns whether all its records fitted.
+    fn write_sections(
         &self,
-        answers: impl FnOnce(&mut AnswerSection) -> bool,
-        authorities: impl FnOnce(&mut AuthoritySection) -> bool,
-        additionals: impl FnOnce(&mut AdditionalSection) -> bool,
-    ) -> (QueryOutcome, bool) {
-        let target = StaticCompressor::new(Vec::with_capacity(PLAIN_BYTES.into()));
-        let Ok(mut builder) = MessageBuilder::from_target(target);
-        let opt = if self.edns { OPT_BYTES } else { 0 };
-        builder.set_push_limit(self.limit.saturating_sub(opt));
-        // A question that cannot be read is not repeated.
-        let unreadable = self.rcode == OptRcode::FORMERR;
-        let mut answer = match unreadable {
-            false => builder.start_error(self.message, self.rcode.rcode()),
-            true => {
-                let header = builder.header_mut();
-                header.set_id(self.message.header().id());
-                header.set_qr(true);
-                header.set_opcode(self.message.header().opcode());
-                header.set_rcode(Rcode::FORMERR);
-                builder.answer()
-            }
-        };
-        answer.header_mut().set_aa(self.is_ours);
-        answer.header_mut().set_ra(true);
-        let is_whole = answers(&mut answer);
-        let mut authority = answer.authority();
-        let _ = authorities(&mut authority);
+        push_answers: impl FnOnce(&mut AnswerSection) -> bool,
+        push_authority: impl FnOnce(&mut AuthoritySection) -> bool,
+        push_additional: impl FnOnce(&mut AdditionalSection) -> bool,
+    ) -> WrittenResponse {
+        let mut answers = self.start_message();
+        let answers_fit = push_answers(&mut answers);
+        let mut authority = answers.authority();
+        let _ = push_authority(&mut authority);
         let mut additional = authority.additional();
-        let fits = additionals(&mut additional);
-        if !is_whole {
-            // Over TCP the client has no fallback, and the first records are as good as any.
+        let additional_fits = push_additional(&mut additional);
+
+        // Only a missing answer record counts as truncation (RFC 2181, section 9). A TCP client cannot retry with a larger
+        // size, and the first records are as good as any.
+        if !answers_fit {
             additional.header_mut().set_tc(!self.is_tcp);
         }
+
+        // The OPT record takes the space that `start_message` has kept free.
         additional.clear_push_limit();
-        if self.edns {
-            let rcode = self.rcode;
+        if self.has_edns {
             let written = additional.opt(|opt| {
-                opt.set_udp_payload_size(OUR_BYTES);
-                opt.set_rcode(rcode);
+                opt.set_udp_payload_size(ADVERTISED_UDP_BYTES);
+                opt.set_rcode(self.rcode);
                 Ok(())
             });
             if written.is_err() {
-                return (QueryOutcome::Nothing, false);
+                return WrittenResponse { outcome: QueryOutcome::Nothing, is_complete: false };
             }
         }
-        (QueryOutcome::Reply(additional.finish().into_target()), is_whole && fits)
+
+        let outcome = QueryOutcome::Reply(additional.finish().into_target());
+        WrittenResponse { outcome, is_complete: answers_fit && additional_fits }
+    }
+
+    /// Writes the header and the question, and sets the size limit for the records that follow.
+    fn start_message(&self) -> AnswerSection {
+        let target = StaticCompressor::new(Vec::with_capacity(MIN_UDP_BYTES.into()));
+        let Ok(mut builder) = MessageBuilder::from_target(target);
+        let reserved_bytes = if self.has_edns { OPT_BYTES } else { 0 };
+        builder.set_push_limit(self.max_bytes.saturating_sub(reserved_bytes));
+
+        let mut answers = if self.rcode == OptRcode::FORMERR {
+            // A question that cannot be read is not repeated.
+            let header = builder.header_mut();
+            header.set_id(self.query.header().id());
+            header.set_qr(true);
+            header.set_opcode(self.query.header().opcode());
+            header.set_rcode(Rcode::FORMERR);
+            builder.answer()
+        } else {
+            // Despite its name, this starts any response. Unlike `start_answer`, it cannot fail.
+            builder.start_error(self.query, self.rcode.rcode())
+        };
+        answers.header_mut().set_aa(self.is_authoritative);
+        answers.header_mut().set_ra(true);
+        answers
     }
 }
 
-fn soa(zone: &DnsZone) -> Soa<&crate::zone::WireName> {
-    let second = Ttl::from_secs(1);
-    Soa::new(&zone.server, &zone.mailbox, Serial(zone.serial), Ttl::from_secs(30), second, Ttl::from_secs(60), second)
+fn soa(zone: &DnsZone) -> Soa<&WireName> {
+    let refresh = Ttl::from_secs(30);
+    let retry = Ttl::from_secs(1);
+    let expire = Ttl::from_secs(60);
+    Soa::new(&zone.server, &zone.mailbox, Serial(zone.serial), refresh, retry, expire, NEGATIVE_TTL)
 }
 
+/// Iterates over a whole list, starting at `rotation` and wrapping around.
 fn rotated<T: Copy>(list: &[T], rotation: usize) -> impl Iterator<Item = T> + '_ {
-    let at = if list.is_empty() { 0 } else { rotation % list.len() };
-    list[at..].iter().chain(&list[..at]).copied()
+    let start = if list.is_empty() { 0 } else { rotation % list.len() };
+    list[start..].iter().chain(&list[..start]).copied()
 }
 
-/// Appends the addresses of the queried family.
-fn push(
-    answers: &mut AnswerSection,
-    name: &impl ToName,
-    kind: Rtype,
-    ttl: Ttl,
-    addresses: &NameAddresses,
-    rotation: usize,
-) -> bool {
-    match kind {
+/// Appends the addresses of the queried family, and returns whether all fitted.
+fn push_addresses(answers: &mut AnswerSection, asked: &ZoneQuestion<'_>, ttl: Ttl, addresses: &NameAddresses) -> bool {
+    let ZoneQuestion { name, record_type, rotation, .. } = *asked;
+    match record_type {
         Rtype::A => rotated(&addresses.v4, rotation).all(|ip| answers.push((name, Class::IN, ttl, A::new(ip))).is_ok()),
         _ => rotated(&addresses.v6, rotation).all(|ip| answers.push((name, Class::IN, ttl, Aaaa::new(ip))).is_ok()),
     }
 }
 
-fn push_any(answers: &mut AnswerSection, name: &impl ToName) -> bool {
-    let text = |text: &'static [u8]| CharStr::from_octets(text);
-    match (text(b"RFC8482"), text(b"")) {
-        (Ok(cpu), Ok(os)) => answers.push((name, Class::IN, TTL, Hinfo::new(cpu, os))).is_ok(),
-        _ => false,
+/// Appends an SRV record for each target, and returns whether all fitted. `hosts` has the targets' names.
+fn push_srv(answers: &mut AnswerSection, name: &impl ToName, targets: &[SrvTarget], hosts: &[WireName]) -> bool {
+    for (target, host) in targets.iter().zip(hosts) {
+        let srv = Srv::new(target.priority, target.weight, target.port, host);
+        if answers.push((name, Class::IN, VOLATILE_TTL, srv)).is_err() {
+            return false;
+        }
     }
+    true
+}
+
+/// Appends the address of each target under its name in `hosts`, and returns whether all fitted.
+fn push_target_addresses(additional: &mut AdditionalSection, targets: &[SrvTarget], hosts: &[WireName]) -> bool {
+    for (target, host) in targets.iter().zip(hosts) {
+        let pushed = match target.address {
+            IpAddr::V4(ip) => additional.push((host, Class::IN, VOLATILE_TTL, A::new(ip))),
+            IpAddr::V6(ip) => additional.push((host, Class::IN, VOLATILE_TTL, Aaaa::new(ip))),
+        };
+        if pushed.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Appends the one HINFO record that answers an ANY query (RFC 8482, section 4.2).
+fn push_any(answers: &mut AnswerSection, name: &impl ToName) -> bool {
+    let Ok(cpu) = CharStr::from_octets(b"RFC8482".as_slice()) else { return false };
+    let Ok(os) = CharStr::from_octets(b"".as_slice()) else { return false };
+    answers.push((name, Class::IN, STABLE_TTL, Hinfo::new(cpu, os))).is_ok()
 }
 
 #[cfg(test)]
