@@ -1,6 +1,8 @@
-//! Joining a cluster: the exchange over UDP from a host in standby, from the port it will use as a member.
+//! Joins a cluster from a host in standby.
 //!
-//! If UDP gets no answer, the same request goes over streams to the same addresses.
+//! [`Joiner`] has the protocol. This file finds the addresses to ask, owns the sockets, and explains failures.
+//! The request goes over UDP, from the port that the host will use as a member. If no answer comes soon, [`JoinCalls`]
+//! also sends it over streams (WebSockets). The first valid answer ends the join.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,8 +11,10 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{Config, HttpProxy, PublicKey};
 use overlay_control::{ApiError, Code};
+use overlay_forwarder::underlay::route::are_private_elsewhere;
+use overlay_forwarder::underlay::{ListenPort, SocketError, UnderlayFamily, open_udp};
 use overlay_routing::identity::IdentityKey;
-use overlay_routing::membership::{JoinEvent, Joiner, Token};
+use overlay_routing::membership::{JoinEvent, Joiner, JoinerError, Token, TokenError};
 use overlay_wire::membership::{JoinAdmission, JoinRefusal};
 use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
@@ -20,93 +24,88 @@ use super::saved::{EncodedBytes, SavedMemberEndpoints, SavedMembership, SavedStr
 use super::token_names;
 use crate::process::errors::{internal, socket_error};
 use crate::state::streams::StreamEnd;
-use overlay_forwarder::underlay::route::are_private_elsewhere;
-use overlay_forwarder::underlay::{ListenPort, SocketError, UnderlayFamily, open_udp};
 
 /// Long enough for several retransmissions over a bad path.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The port at which listeners are tried.
+/// The default port for streams.
 const HTTPS_PORT: u16 = 443;
 /// The most addresses that are asked besides those of the token.
-const MAX_AT: usize = 8;
+const MAX_EXTRA_ADDRESSES: usize = 8;
 /// The largest datagram of the exchange.
-const MAX_DATAGRAM: usize = 2048;
-
-/// Reads a token.
-///
-/// # Errors
-/// When the text is not one.
-fn parse(text: &str) -> Result<Token, ApiError> {
-    text.parse().map_err(|error: overlay_routing::membership::TokenError| {
-        ApiError::new(
-            Code::Token,
-            "this is not a token",
-            error.to_string(),
-            "copy it again from `OVL1-` to its end, or make a new one with `overlayctl invite` on an issuer",
-        )
-    })
-}
+const MAX_DATAGRAM_BYTES: usize = 2048;
 
 /// The transports to try besides UDP to the token's addresses.
 #[derive(Debug, Default)]
 pub(crate) struct JoinFallbacks {
-    /// More addresses. Port 0 stands for the token's UDP port and for TCP 443.
+    /// The addresses from `overlayctl join --at`. Port 0 stands for the token's UDP port and for TCP 443.
     pub(crate) at: Vec<SocketAddr>,
+    /// The caller's HTTP proxy for streams. One in the configuration takes precedence.
     pub(crate) proxy: Option<HttpProxy>,
 }
 
-/// Asks the issuer that a token names; nothing is stored yet. Without `fallbacks`, only UDP is used.
+/// The end of an exchange.
+struct JoinOutcome {
+    event: JoinEvent,
+    /// The stream that carried the answer, unless that came over UDP or not at all.
+    stream: Option<StreamEnd>,
+}
+
+/// Asks the token's issuer to admit this host, and returns the membership for the caller to save.
+///
+/// Without `fallbacks`, only UDP is used.
 ///
 /// # Errors
-/// When the token is invalid, the issuer refuses, or nobody answers.
+/// When the token or the name is invalid, a socket cannot be opened, the issuer refuses, or nobody answers.
 pub(crate) async fn join(
-    (text, fallbacks): (&str, Option<JoinFallbacks>),
+    (token_text, fallbacks): (&str, Option<JoinFallbacks>),
     identity: &IdentityKey,
     name: &str,
     config: &Config,
 ) -> Result<SavedMembership, ApiError> {
-    let mut token = parse(text)?;
-    let mut named = token_names::resolve(text).await;
-    named.addresses.retain(|address| !token.endpoints.contains(address));
-    token.endpoints.splice(..0, named.addresses);
+    let mark = config.plumbing.mark_socket;
+    let mut token = token_text.parse::<Token>().map_err(invalid_token)?;
 
+    // The token's addresses may be out of date, so those of its DNS names go first.
+    let mut resolved = token_names::resolve(token_text).await;
+    resolved.addresses.retain(|address| !token.endpoints.contains(address));
+    token.endpoints.splice(..0, resolved.addresses);
     let udp_port = token.endpoints.first().map_or(config.overlay.listen_port, SocketAddr::port);
-    let (mut listeners, mut proxy) = (BTreeSet::new(), None);
-    if let Some(JoinFallbacks { at, proxy: given }) = fallbacks {
-        let with_port =
-            |at: &SocketAddr, usual| SocketAddr::new(at.ip(), if at.port() == 0 { usual } else { at.port() });
-        listeners.extend(at.iter().take(MAX_AT).map(|at| with_port(at, HTTPS_PORT)));
-        listeners.extend(token.endpoints.iter().map(|at| SocketAddr::new(at.ip(), HTTPS_PORT)));
+
+    let mut listeners = BTreeSet::new();
+    let mut proxy = None;
+    if let Some(JoinFallbacks { at: mut extra_addresses, proxy: callers_proxy }) = fallbacks {
+        extra_addresses.truncate(MAX_EXTRA_ADDRESSES);
+        listeners.extend(extra_addresses.iter().map(|address| with_default_port(*address, HTTPS_PORT)));
+        listeners.extend(token.endpoints.iter().map(|endpoint| SocketAddr::new(endpoint.ip(), HTTPS_PORT)));
         listeners.extend(&config.relay.connect);
-        token.endpoints.splice(..0, at.iter().take(MAX_AT).map(|at| with_port(at, udp_port)));
-        proxy = config.relay.proxy.clone().or(given).or_else(HttpProxy::from_environment);
+
+        token.endpoints.splice(..0, extra_addresses.iter().map(|address| with_default_port(*address, udp_port)));
+        proxy = config.relay.proxy.clone().or(callers_proxy).or_else(HttpProxy::from_environment);
     }
-    let translated = token_names::through_nat64(&token.endpoints, config.plumbing.mark_socket).await;
+
+    // A host with only IPv6 may reach an IPv4 issuer through NAT64.
+    let translated = token_names::through_nat64(&token.endpoints, mark).await;
     token.endpoints.extend(translated);
     let endpoints = token.endpoints.clone();
+
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
-    let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(|error| {
-        ApiError::new(
-            Code::Invalid,
-            "the join cannot begin",
-            error.to_string(),
-            "correct the reported problem and try again",
-        )
-    })?;
-    let mut calls = JoinCalls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
-    match exchange(joiner, config, (&mut calls, udp_port)).await? {
-        (JoinEvent::Admitted(admission), end) => Ok(SavedMembership {
-            stream: end.map(|end| SavedStream { listener: end.remote, proxy: end.proxy.map(|proxy| proxy.reveal()) }),
-            ..saved_membership(&admission)
-        }),
-        (JoinEvent::Refused(refusal), _) => Err(refused(refusal)),
-        (JoinEvent::NoAnswer, _) => {
+    let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(cannot_begin)?;
+    let mut calls = JoinCalls::start(&listeners, proxy, joiner.request(), mark);
+    let outcome = exchange(joiner, config, &mut calls, udp_port).await?;
+
+    match outcome.event {
+        // A host that needed a stream to join will probably need it as a member too.
+        JoinEvent::Admitted(admission) => {
+            Ok(SavedMembership { stream: outcome.stream.map(saved_stream), ..saved_membership(&admission) })
+        }
+        JoinEvent::Refused(refusal) => Err(refused(refusal)),
+        JoinEvent::NoAnswer => {
             let mut error = no_answer(&endpoints);
-            if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) {
+            if are_private_elsewhere(&endpoints, mark) {
                 error = or_out_of_reach(error);
             }
-            for failure in named.failures {
+            for failure in resolved.failures {
                 error.why = format!("{}; {failure}", error.why);
             }
             Err(calls.explain(error))
@@ -114,24 +113,34 @@ pub(crate) async fn join(
     }
 }
 
-/// Returns the outcome, and the stream over which it came if it did.
+fn with_default_port(address: SocketAddr, default_port: u16) -> SocketAddr {
+    let port = if address.port() == 0 { default_port } else { address.port() };
+    SocketAddr::new(address.ip(), port)
+}
+
+/// Drives the joiner until it has an answer or gives up. `udp_port` is the issuer's port, as far as the token tells.
 async fn exchange(
     mut joiner: Joiner,
     config: &Config,
-    (calls, udp_port): (&mut JoinCalls, u16),
-) -> Result<(JoinEvent, Option<StreamEnd>), ApiError> {
-    let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let v4 = socket(open_udp(UnderlayFamily::V4, ListenPort::Alone(port), mark).map_err(socket_error)?)?;
+    calls: &mut JoinCalls,
+    udp_port: u16,
+) -> Result<JoinOutcome, ApiError> {
+    let port = config.overlay.listen_port;
+    let mark = config.plumbing.mark_socket;
+    let v4 = async_socket(open_udp(UnderlayFamily::V4, ListenPort::Alone(port), mark).map_err(socket_error)?)?;
     // A kernel without IPv6 has no such socket. Any other failure is reported.
     let v6 = match open_udp(UnderlayFamily::V6, ListenPort::Alone(port), mark) {
-        Ok(fd) => Some(socket(fd)?),
+        Ok(fd) => Some(async_socket(fd)?),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
         Err(error) => return Err(socket_error(error)),
     };
-    let (mut first, mut second) = ([0; MAX_DATAGRAM], [0; MAX_DATAGRAM]);
+
+    let mut v4_buffer = [0; MAX_DATAGRAM_BYTES];
+    let mut v6_buffer = [0; MAX_DATAGRAM_BYTES];
     loop {
         while let Some(transmit) = joiner.poll_transmit() {
             let socket = if transmit.to.is_ipv4() { Some(&v4) } else { v6.as_ref() };
+            // A failure is not fatal, because another address or a stream may work.
             if let Some(socket) = socket
                 && let Err(error) = socket.send_to(&transmit.bytes, transmit.to).await
             {
@@ -139,16 +148,18 @@ async fn exchange(
             }
         }
         if let Some(event) = joiner.poll_event() {
-            return Ok((event, None));
+            return Ok(JoinOutcome { event, stream: None });
         }
+
         let due = joiner.poll_timeout().unwrap_or_else(Instant::now);
         tokio::select! {
-            received = v4.recv_from(&mut first) => take(&mut joiner, received, &first),
-            received = receive(v6.as_ref(), &mut second) => take(&mut joiner, received, &second),
-            (end, datagram) = calls.next() => {
-                joiner.handle_datagram(SocketAddr::new(end.remote.ip(), udp_port), &datagram);
+            received = v4.recv_from(&mut v4_buffer) => handle_received(&mut joiner, received, &v4_buffer),
+            received = receive(v6.as_ref(), &mut v6_buffer) => handle_received(&mut joiner, received, &v6_buffer),
+            (stream, datagram) = calls.next() => {
+                // The joiner keeps the sender as the issuer's first UDP endpoint, so it must not get the TCP port.
+                joiner.handle_datagram(SocketAddr::new(stream.remote.ip(), udp_port), &datagram);
                 if let Some(event) = joiner.poll_event() {
-                    return Ok((event, Some(end)));
+                    return Ok(JoinOutcome { event, stream: Some(stream) });
                 }
             }
             () = tokio::time::sleep_until(due.into()) => joiner.handle_timeout(Instant::now()),
@@ -156,12 +167,13 @@ async fn exchange(
     }
 }
 
-fn socket(fd: OwnedFd) -> Result<UdpSocket, ApiError> {
+fn async_socket(fd: OwnedFd) -> Result<UdpSocket, ApiError> {
     let socket = std::net::UdpSocket::from(fd);
-    let made = socket.set_nonblocking(true).and_then(|()| UdpSocket::from_std(socket));
-    made.map_err(|error| internal("the underlay socket cannot be used", error))
+    let registered = socket.set_nonblocking(true).and_then(|()| UdpSocket::from_std(socket));
+    registered.map_err(|error| internal("the underlay socket cannot be used", error))
 }
 
+/// Receives a datagram. Without a socket, it never completes.
 async fn receive(socket: Option<&UdpSocket>, buffer: &mut [u8]) -> std::io::Result<(usize, SocketAddr)> {
     match socket {
         Some(socket) => socket.recv_from(buffer).await,
@@ -169,7 +181,7 @@ async fn receive(socket: Option<&UdpSocket>, buffer: &mut [u8]) -> std::io::Resu
     }
 }
 
-fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buffer: &[u8]) {
+fn handle_received(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buffer: &[u8]) {
     match received {
         Ok((length, from)) => {
             let datagram = buffer.get(..length).unwrap_or_default();
@@ -181,6 +193,11 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
     }
 }
 
+fn saved_stream(stream: StreamEnd) -> SavedStream {
+    SavedStream { listener: stream.remote, proxy: stream.proxy.map(|proxy| proxy.reveal()) }
+}
+
+/// Builds the membership to save. The issuer is its only peer; gossip brings the others.
 fn saved_membership(admission: &JoinAdmission) -> SavedMembership {
     let authorities = std::iter::once(admission.ca).chain(admission.other_ca).map(PublicKey).collect();
     let mut saved = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
@@ -194,6 +211,24 @@ fn saved_membership(admission: &JoinAdmission) -> SavedMembership {
 /// Whether a join failed with this refusal.
 pub(crate) fn is_refusal(error: &ApiError, refusal: JoinRefusal) -> bool {
     *error == refused(refusal)
+}
+
+fn invalid_token(error: TokenError) -> ApiError {
+    ApiError::new(
+        Code::Token,
+        "this is not a token",
+        error.to_string(),
+        "copy it again from `OVL1-` to its end, or make a new one with `overlayctl invite` on an issuer",
+    )
+}
+
+fn cannot_begin(error: JoinerError) -> ApiError {
+    ApiError::new(
+        Code::Invalid,
+        "the join cannot begin",
+        error.to_string(),
+        "correct the reported problem and try again",
+    )
 }
 
 fn refused(refusal: JoinRefusal) -> ApiError {
@@ -258,7 +293,8 @@ mod tests {
     #[test]
     fn private_addresses_elsewhere_are_one_more_cause_of_silence() {
         let endpoints = [SocketAddr::from(([10, 0, 0, 5], 51821))];
-        let (near, elsewhere) = (no_answer(&endpoints), or_out_of_reach(no_answer(&endpoints)));
+        let near = no_answer(&endpoints);
+        let elsewhere = or_out_of_reach(no_answer(&endpoints));
         assert!(near.why.contains("10.0.0.5:51821") && !near.why.contains("private addresses only"), "{near:?}");
         assert!(
             elsewhere.why.starts_with(&near.why) && elsewhere.why.contains("private addresses only"),

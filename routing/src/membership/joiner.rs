@@ -1,4 +1,8 @@
-//! The joiner: retries its request until an issuer replies, and trusts only the authority that its token names.
+//! The new host's side of a join: it repeats one JOIN until a valid JOIN-ACK arrives or the time is up.
+//!
+//! The token is the only source of trust. Both messages are sealed with keys that derive from the token's secret and from
+//! an X25519 exchange with the token's issuer. An admission counts only under the authority that the token names.
+//! Anything else is ignored, so a forged datagram cannot end a join. `docs/internals/wire-format.md` has the formats.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -22,7 +26,7 @@ use crate::identity::{IdentityKey, IdentityPublic};
 use crate::mark::mark_nonce;
 use crate::transmit::Transmit;
 
-/// How a join ended.
+/// The outcome of a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinEvent {
     /// The host is a member.
@@ -33,7 +37,7 @@ pub enum JoinEvent {
     NoAnswer,
 }
 
-/// Why a join cannot begin.
+/// The reason why a join cannot begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinerError {
     /// The requested name is not valid.
@@ -44,25 +48,27 @@ pub enum JoinerError {
     Issuer,
 }
 
-/// The first pause before a JOIN is sent again.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause.
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// The wait before the first retransmission. Each further wait is twice as long, up to [`MAX_RETRY_INTERVAL`].
+const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The joining side of the exchange; sans-IO like the gossip machine.
+/// The joining side of the exchange. Like gossip, it is a state machine without I/O.
 ///
-/// The same datagram is sent to every endpoint until one answers: the issuer answers a repeated request with the same
-/// certificate.
+/// Every attempt sends the same datagram to all of the token's endpoints. That is safe, because the issuer answers a
+/// repeated request with the same certificate.
 pub struct Joiner {
     token: Token,
     secret_digest: Zeroizing<[u8; 32]>,
     host: HostId,
     identity: IdentityPublic,
     keys: JoinKeys,
+    /// The public half of the X25519 key that was made for this join.
     ephemeral: [u8; 32],
-    datagram: Vec<u8>,
-    pause: Duration,
-    next: Option<Instant>,
+    /// The sealed JOIN.
+    request: Vec<u8>,
+    retry_interval: Duration,
+    /// The time of the next attempt, or the deadline if that is earlier. `None` once the join has ended.
+    next_timeout: Option<Instant>,
     deadline: Instant,
     transmits: VecDeque<Transmit>,
     event: Option<JoinEvent>,
@@ -84,28 +90,34 @@ impl Joiner {
         if name.len() > MAX_NAME_BYTES || !is_name(name.as_bytes()) {
             return Err(JoinerError::Name);
         }
+
         let mut rng = ChaCha20Rng::from_seed(seed);
-        let secret = StaticSecret::random_from_rng(&mut rng);
+        let ephemeral_secret = StaticSecret::random_from_rng(&mut rng);
         let mut nonce = [0; 24];
         rng.fill_bytes(&mut nonce);
-        let ephemeral = PublicKey::from(&secret).to_bytes();
+        let ephemeral = PublicKey::from(&ephemeral_secret).to_bytes();
+        // The mark lets the recipient tell this JOIN from junk before it spends time on a key agreement.
         mark_nonce(&token.issuer, &mut nonce, |nonce| join_header(&ephemeral, &token.id.0, nonce));
-        let keys = JoinKeys::new(&secret, &token.issuer.to_x25519()).ok_or(JoinerError::Issuer)?;
+
+        let keys = JoinKeys::new(&ephemeral_secret, &token.issuer.to_x25519()).ok_or(JoinerError::Issuer)?;
         let secret_digest = token.secret_digest();
         let mut joiner = Self {
             host: identity.host_id(),
             identity: identity.public(),
             keys,
             ephemeral,
-            datagram: Vec::new(),
-            pause: FIRST_PAUSE,
-            next: Some(now),
+            request: Vec::new(),
+            retry_interval: FIRST_RETRY_INTERVAL,
+            next_timeout: Some(now),
             deadline: now + timeout,
             transmits: VecDeque::new(),
             event: None,
             secret_digest,
             token,
         };
+
+        // The secret proves that this host has the token, and the signature proves that it owns the identity.
+        // Each buffer that holds the secret in clear is wiped.
         let mut content = JoinContent {
             identity: *joiner.identity.as_bytes(),
             name: name.to_owned(),
@@ -116,9 +128,12 @@ impl Joiner {
         let unsigned = Zeroizing::new(content.unsigned_bytes());
         let signed = Zeroizing::new(join_signed_bytes(&transcript, &unsigned));
         content.signature = identity.sign(&signed);
+
         let encoded = Zeroizing::new(content.encode());
-        joiner.datagram = joiner.keys.seal_request(&transcript, &nonce, &encoded);
+        joiner.request = joiner.keys.seal_request(&transcript, &nonce, &encoded);
         content.secret.zeroize();
+
+        // The first attempt is due at once.
         joiner.handle_timeout(now);
         Ok(joiner)
     }
@@ -126,15 +141,18 @@ impl Joiner {
     /// Handles a datagram; anything but the issuer's answer is ignored. `from` becomes the issuer's first address in
     /// the admission, because an issuer behind a NAT does not know that address itself.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8]) {
-        if self.next.is_none() {
+        if self.next_timeout.is_none() {
             return;
         }
+
         let Ok(Envelope::JoinAck { header, tag, nonce, ciphertext }) = Envelope::parse(bytes) else { return };
+        // The tag names the JOIN that is being answered.
         if tag != self.keys.tag(&self.ephemeral) {
             return;
         }
         let key = self.keys.answer_key(&self.transcript(), self.host);
         let Some(content) = (SealedPayload { header, nonce, ciphertext }).open(&key) else { return };
+
         let event = match JoinAnswer::decode(&content) {
             Ok(JoinAnswer::Refused(refusal)) => JoinEvent::Refused(refusal),
             Ok(JoinAnswer::Admitted(mut admission)) if self.matches_token(&admission) => {
@@ -142,37 +160,41 @@ impl Joiner {
                 admission.endpoints.insert(0, from);
                 JoinEvent::Admitted(admission)
             }
+            // The answer is unreadable, or its certificates do not match the token. A valid one may still come.
             _ => return,
         };
-        self.next = None;
+
+        self.next_timeout = None;
         self.transmits.clear();
         self.event = Some(event);
     }
 
     /// Resends the request if a retry is due, or gives up.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let Some(next) = self.next else { return };
+        let Some(due) = self.next_timeout else { return };
         if now >= self.deadline {
-            self.next = None;
+            self.next_timeout = None;
             self.event = Some(JoinEvent::NoAnswer);
-        } else if now >= next {
-            self.next = Some((now + self.pause).min(self.deadline));
-            self.pause = (self.pause * 2).min(MAX_PAUSE);
-            self.transmits.clear();
-            let datagrams = self.token.endpoints.iter().map(|to| Transmit {
-                to: *to,
-                source: None,
-                ttl: 0,
-                bytes: self.datagram.clone(),
-            });
-            self.transmits.extend(datagrams);
+            return;
+        }
+        if now < due {
+            return;
+        }
+
+        self.next_timeout = Some((now + self.retry_interval).min(self.deadline));
+        self.retry_interval = (self.retry_interval * 2).min(MAX_RETRY_INTERVAL);
+
+        // Unsent datagrams of the last attempt would only be duplicates.
+        self.transmits.clear();
+        for &to in &self.token.endpoints {
+            self.transmits.push_back(Transmit { to, source: None, ttl: 0, bytes: self.request.clone() });
         }
     }
 
     /// The request, for a transport other than UDP.
     #[must_use]
     pub fn request(&self) -> &[u8] {
-        &self.datagram
+        &self.request
     }
 
     /// The next datagram to send.
@@ -185,28 +207,30 @@ impl Joiner {
         self.event.take()
     }
 
-    /// When to call [`Self::handle_timeout`] next; `None` when it ended.
+    /// The time at which to call [`Self::handle_timeout`] next; `None` once the join has ended.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.next
+        self.next_timeout
     }
 
-    /// The authority must be the one in the token, the certificate ours, and the issuer the one in the token.
+    /// Whether an admission names the token's authority, and has valid certificates for this host and the token's issuer.
     fn matches_token(&self, admission: &JoinAdmission) -> bool {
         let Ok(ca) = IdentityPublic::from_bytes(&admission.ca) else { return false };
         if ca_id(&ca) != self.token.ca {
             return false;
         }
+
+        // While the authority's key is being rotated, either key may have signed a certificate.
         let mut trusted = vec![ca];
         match admission.other_ca.map(|key| IdentityPublic::from_bytes(&key)) {
             Some(Ok(other)) => trusted.push(other),
             Some(Err(_)) => return false,
             None => {}
         }
+
         let cluster = cluster_id(&admission.settings.name);
-        let subject = |certificate| verify_certificate(certificate, &cluster, &trusted).ok();
-        subject(&admission.certificate) == Some(self.identity)
-            && subject(&admission.issuer) == Some(self.token.issuer)
+        verify_certificate(&admission.certificate, &cluster, &trusted).ok() == Some(self.identity)
+            && verify_certificate(&admission.issuer, &cluster, &trusted).ok() == Some(self.token.issuer)
             && admission.issuer.certificate.rights.contains(MemberRights::ISSUER)
     }
 
