@@ -100,8 +100,11 @@ fn payload_offset(packet: &[u8], headers: &Headers) -> Option<usize> {
         if at >= usize::from(headers.l4_offset) {
             return None;
         }
+        // AH alone counts its length in units of four bytes (RFC 4302, section 2.2).
+        let units = usize::from(*packet.get(at + 1)?);
+        let len = if next == protocol::AH { (units + 2) * 4 } else { (units + 1) * 8 };
         next = *packet.get(at)?;
-        at += (usize::from(*packet.get(at + 1)?) + 1) * 8;
+        at += len;
     }
     Some(at + 8)
 }

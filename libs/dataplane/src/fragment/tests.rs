@@ -123,6 +123,20 @@ fn ports_cannot_be_rewritten_at_offset_eight() {
 }
 
 #[test]
+fn first_fragment_behind_an_authentication_header_has_its_whole_length() {
+    use overlay_wire::packet::{Headers, protocol};
+
+    let mut packet = vec![0x60, 0, 0, 0, 0, 56, protocol::AH, 64];
+    packet.extend([0xfd; 32]);
+    packet.extend([protocol::FRAGMENT, 2].into_iter().chain([0; 14]));
+    packet.extend([protocol::UDP, 0, 0, 1, 0, 0, 0, 7]);
+    packet.extend([0, 1, 0, 53, 0, 64, 1, 1].into_iter().chain([0; 24]));
+
+    let headers = Headers::parse(&packet).unwrap();
+    assert_eq!(super::range(&packet, &headers), Some((0, 32)));
+}
+
+#[test]
 fn tiny_first_fragment_is_malformed() {
     let mut world = World::new("");
     let verdict = world.out(&mut fragment_v4(9, 0, true, 6, &[0; 16]));
