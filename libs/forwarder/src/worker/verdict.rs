@@ -207,12 +207,15 @@ impl Worker {
             return self.send_fragments(context, packet.head(), packet.headers, peer, mtu);
         }
 
-        let Ok(segments) = Segments::new(packet.head(), packet.headers, &packet.segmentation.vnet) else { return };
+        let Ok(segments) = Segments::new(packet.head(), packet.headers, &packet.segmentation.vnet) else {
+            return self.shared.counters.add(PathDrop::Offload, 1);
+        };
         let mut segment = vec![0; segments.segment_len()];
         for i in 0..segments.count() {
             let len = segments.emit(i, &mut segment);
-            if let Ok(headers) = Headers::parse(&segment[..len]) {
-                self.send_fragments(context, &segment[..len], &headers, peer, mtu);
+            match Headers::parse(&segment[..len]) {
+                Ok(headers) => self.send_fragments(context, &segment[..len], &headers, peer, mtu),
+                Err(_) => self.shared.counters.add(PathDrop::Offload, 1),
             }
         }
     }
