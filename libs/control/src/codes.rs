@@ -103,7 +103,7 @@ codes! {
     ReadOnly "READ_ONLY" CONFLICT "The configuration file sets this."
         "Edit the file and reload.";
     Permission "PERMISSION" PERMISSION "You may not do this."
-        "Run as root, or join [the right groups](configuration.md#who-may-use-the-control-socket).";
+        "Run as root, or join [the right groups](configuration.md#control-socket-permissions).";
     Timeout "TIMEOUT" TIMED_OUT "No answer arrived in time."
         "Try again, then run `overlayctl doctor`.";
     NotReady "NOT_READY" TIMED_OUT "The host did not become ready in time."

@@ -91,16 +91,16 @@ problem_codes! {
     AuthorityRival "AUTHORITY_RIVAL" Host Flows
         "Yes, but the authority's key has two successors, and both are trusted."
         "[Finish one rotation](membership.md#rotating-with-several-issuers). If you did not begin both, \
-         [recover the authority](../guide/operations.md#recover-a-stolen-authority).";
+         [recover the authority](../guide/operations.md#recover-from-a-stolen-authority-key).";
     BridgeUnfiltered "BRIDGE_UNFILTERED" Host Flows
         "Yes, but unfiltered within that bridge."
         "Nothing, if intended.";
     CertificateExpired "CERTIFICATE_EXPIRED" Host MayStop
         "Yes, but the host cannot announce anything new."
-        "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer, then run `overlayctl cert renew`.";
+        "Start or [replace](../guide/operations.md#recover-from-a-lost-issuer) an issuer, then run `overlayctl cert renew`.";
     CertificateExpiring "CERTIFICATE_EXPIRING" Host Flows
         "Yes, but no issuer has renewed this host's certificate in time."
-        "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer before the date shown.";
+        "Start or [replace](../guide/operations.md#recover-from-a-lost-issuer) an issuer before the date shown.";
     CertificateHidden "CERTIFICATE_HIDDEN" Host MayStop
         "Only to that member's `allow` prefixes."
         "Replace its `[[member]]` entry with [grants](../guide/other-networks.md#connect-an-office-lan).";
@@ -240,7 +240,7 @@ problem_codes! {
         "Read the agent's log.";
     LabelsIgnored "LABELS_IGNORED" Host Flows
         "Yes, but Docker containers with `overlay.*` labels are outside the overlay."
-        "[Move their project](../guide/compose.md#move-a-project-of-your-own), or remove the labels.";
+        "[Move their project](../guide/compose.md#migrate-your-own-project), or remove the labels.";
     LabelsLeftOut "LABELS_LEFT_OUT" Host Flows
         "Yes, but rules do not see some labels of the named containers."
         "Create them again with fewer labels.";
@@ -282,7 +282,7 @@ problem_codes! {
         "Use a newer kernel.";
     OldDefault "OLD_DEFAULT" Host Flows
         "Yes, but a site from 0.3.0 may treat requests differently than it did. It is listed under `warnings`, and `status --check` exits with 0."
-        "[Choose](releases.md#definitions-keep-their-meaning) by setting the key that it names.";
+        "[Choose](releases.md#changed-defaults) by setting the key that it names.";
     SiteLacksGuard "SITE_LACKS_GUARD" Host Flows
         "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
         "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
@@ -393,7 +393,7 @@ problem_codes! {
         "Not for containers, if forwarding is off."
         "Run the command shown.";
     TokenEnding "TOKEN_ENDING" Host Flows
-        "Yes, but a [token in use](membership.md#when-a-token-ends) soon admits no more hosts. It is listed under `warnings`, and `status --check` exits with 0."
+        "Yes, but a [token in use](membership.md#token-expiry) soon admits no more hosts. It is listed under `warnings`, and `status --check` exits with 0."
         "Give the hosts a new token, and withdraw this one.";
     UapiExposed "UAPI_EXPOSED" Host Flows
         "Yes, but read-only users could obtain the keys that `wg` sets."
@@ -419,7 +419,7 @@ problem_codes! {
     MemberUnheard "MEMBER_UNHEARD" Peer MayStop
         "Not since the daemon started."
         "Check its daemon and UDP port, or [give its new \
-         address](../guide/operations.md#find-hosts-that-have-all-moved).";
+         address](../guide/operations.md#when-every-hosts-address-changes).";
     NoDirectPath "NO_DIRECT_PATH" Peer MayStop
         "No, although other members reach it."
         "Allow a [relay](../guide/relays.md), upgrade the host that it names, or forward a port.";
@@ -437,16 +437,16 @@ problem_codes! {
         "Nothing, if intended.";
     AddressChanged "ADDRESS_CHANGED" Fallback Flows
         "Yes, except from clients that still call a Docker container's former address."
-        "Restart those clients. [The guide](containers.md#a-container-keeps-its-address) says when this happens.";
+        "Restart those clients. [The guide](containers.md#address-persistence) says when this happens.";
     AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
-        "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
+        "[Set `cipher` on both hosts](../guide/encryption.md#fallback-to-wireguard), or remove it.";
     CertificatePerName "CERTIFICATE_PER_NAME" Fallback Flows
         "Yes, but each site needs a certificate of its own, and authorities limit those."
         "Let the proxy order [a wildcard](proxy.md#wildcards).";
     ClientCertificate "CLIENT_CERTIFICATE" Fallback Flows
         "Yes, but a site has refused a client's certificate in the last five minutes."
-        "Nothing, for an unknown client. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";
+        "Nothing, for an unknown client. Otherwise see [which ones pass](proxy.md#client-and-instance-certificates).";
     SiteKeysReplaced "SITE_KEYS_REPLACED" Fallback Flows
         "Yes, but a proxy has replaced its keys in the last week, because a revoked host had them."
         "If you use inner names, let clients trust the new `overlayctl proxy ca`.";
@@ -491,7 +491,7 @@ problem_codes! {
         "Restart the container.";
     Relayed "RELAYED" Fallback Flows
         "Yes, through another member."
-        "Nothing, or [open a direct path](../guide/relays.md#getting-a-direct-path).";
+        "Nothing, or [open a direct path](../guide/relays.md#get-a-direct-path).";
     SegmentationOff "SEGMENTATION_OFF" Fallback Flows
         "Yes, more slowly."
         "Update the kernel or the card's driver.";
@@ -523,14 +523,14 @@ problem_codes! {
         "Yes, also from senders that a rule of the host's firewall bans."
         "Move the rules with the comment `overlayd` behind that rule.";
     SiteGuardKept "SITE_GUARD_KEPT" Host Flows
-        "Yes, but a name [keeps the guard](sites.md#guards-stay) of a container that has stopped or lost it. It is listed under `warnings`."
+        "Yes, but a name [keeps the guard](sites.md#guard-persistence) of a container that has stopped or lost it. It is listed under `warnings`."
         "Start that container. If the name may do without the guard, run `overlayctl site forget NAME`.";
     SitePrivacy "SITE_PRIVACY" Host Flows
         "Yes, but private sites shut out addresses that they name, or a rule opens all of them to containers. It is listed under `warnings`."
         "Say who may open each site with [`visitors`](sites.md#visitors).";
     OldAuthority "OLD_AUTHORITY" Host Flows
         "Yes, but some clients would let the local authority vouch for any name. It is listed under `warnings`."
-        "[Replace it](proxy.md#authorities-of-050).";
+        "[Replace it](proxy.md#authorities-created-by-050).";
 }
 
 impl ProblemCode {

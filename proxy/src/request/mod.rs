@@ -1,6 +1,6 @@
 //! The request pipeline. Sites, Gateways and the mesh share it, and [`ProxyMode`] tells them apart.
 //!
-//! Each step of "The way of a request" in `docs/reference/proxy.md` is a function on the [`RequestContext`]:
+//! Each step of "Request processing" in `docs/reference/proxy.md` is a function on the [`RequestContext`]:
 //!
 //! | Step | Function |
 //! | --- | --- |

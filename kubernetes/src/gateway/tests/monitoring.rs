@@ -113,7 +113,7 @@ fn manual_has_the_metrics_of_the_page_and_of_the_alerts() {
 #[test]
 fn page_has_the_metrics_of_the_manual() {
     let manual = include_str!("../../../../docs/reference/gateway.md");
-    let (_, of_controller) = manual.split_once("## Metrics of a controller").unwrap();
+    let (_, of_controller) = manual.split_once("## Controller metrics").unwrap();
     let text = metrics::page(&ControllerState::default()).into_text();
 
     for name in of_controller.split('`').filter(|word| word.starts_with("overlay_")) {

@@ -112,7 +112,7 @@ walks! {
     setup_works_as_written: "gi", Walk {
         continues: false,
         given: &[("h1", PACKAGE), ("h3", PACKAGE)],
-        parts: &[(INSTALL, &["Set up the hosts", "Join with a token", "Hosts in a cloud"])],
+        parts: &[(INSTALL, &["Set up the hosts", "Join with a token", "Cloud hosts"])],
         problems: &[],
     };
     installing_by_hand_works_as_written: "gh", Walk {
