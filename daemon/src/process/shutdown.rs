@@ -13,7 +13,7 @@ pub(crate) enum ShutdownMode {
     Graceful,
 }
 
-/// Waits for the order to stop. A sender that is gone means [`ShutdownMode::AtOnce`].
+/// Waits for the order to stop. A sender that is gone means [`ShutdownMode::Immediate`].
 pub(crate) async fn wait_for_shutdown(shutdown: &watch::Receiver<ShutdownMode>) -> ShutdownMode {
     shutdown
         .clone()
