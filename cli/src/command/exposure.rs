@@ -67,7 +67,8 @@ pub(super) fn print(output: &mut Output, ExposureReport { ways, unanswered, mut 
 }
 
 fn table(entry_points: &[EntryPoint]) -> TextTable {
-    let mut table = TextTable::new(&["WHO", "ENTRY POINT", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
+    let mut table =
+        TextTable::new(&["WHO", "ENTRY POINT", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
     for entry_point in entry_points {
         let name = if entry_point.name == entry_point.who { String::new() } else { format!(" {}", entry_point.name) };
         table.row(vec![

@@ -116,7 +116,11 @@ impl ExposureRequests {
             self.events.info("way-opened", Some(&entry_point.name), format!("it opens {entry_point}"));
         }
         if let Some(more) = opened.len().checked_sub(MAX_EVENTS).filter(|more| *more > 0) {
-            self.events.info("way-opened", None, format!("{more} more entry points have opened; see `overlayctl exposure`"));
+            self.events.info(
+                "way-opened",
+                None,
+                format!("{more} more entry points have opened; see `overlayctl exposure`"),
+            );
         }
         Ok(known)
     }

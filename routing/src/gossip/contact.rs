@@ -296,7 +296,12 @@ impl ContactHandler {
     /// the other family would move the pair there and back. The host's own first rounds soon show whether that is needed.
     ///
     /// A replay is never deferred: it must not leave a hint, and [`VerifiedIntroduce::accept`] refuses and counts it.
-    pub(super) fn defers_other_family(&self, transport: &mut GossipTransport, introducer: &VerifiedIntroduce, now: Instant) -> bool {
+    pub(super) fn defers_other_family(
+        &self,
+        transport: &mut GossipTransport,
+        introducer: &VerifiedIntroduce,
+        now: Instant,
+    ) -> bool {
         let VerifiedIntroduce { host, from, stamp, .. } = *introducer;
         let before = transport.newest_before_removal(host);
         let Some(peer) = transport.peers.get_mut(&host) else { return false };
