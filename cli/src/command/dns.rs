@@ -47,7 +47,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: DnsCommand) -> CliResult {
         DnsCommand::Name { endpoint, names } => {
             let done =
                 format!("{endpoint} is named {}", if names.is_empty() { "-".to_owned() } else { names.join(", ") });
-            let links = LocalContainers::known(context).links(context, &endpoint)?;
+            let links = LocalContainers::ask_or_empty(context).links(context, &endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
                 context.call(call::dns::SetNames { endpoint, names: names.clone() })
             })

@@ -84,8 +84,8 @@ pub(super) fn egress(context: &mut Context<'_>, verb: EgressCommand) -> CliResul
             if context.output.json {
                 context.output.object("egress", rule)?;
             } else {
-                let containers = endpoint::containers::LocalContainers::known(context);
-                let named = |address: &IpAddr| match containers.at(*address) {
+                let containers = endpoint::containers::LocalContainers::ask_or_empty(context);
+                let named = |address: &IpAddr| match containers.name_by_address(*address) {
                     Some(name) => format!("{address} ({name})"),
                     None => address.to_string(),
                 };

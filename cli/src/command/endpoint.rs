@@ -25,7 +25,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: EndpointCommand) -> CliResult
         EndpointCommand::Label { name, labels } => {
             let change = change(name, labels)?;
             let done = format!("changed the labels of {}", change.endpoint);
-            let links = LocalContainers::known(context).links(context, &change.endpoint)?;
+            let links = LocalContainers::ask_or_empty(context).links(context, &change.endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
                 context.call(call::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
             })
@@ -36,7 +36,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: EndpointCommand) -> CliResult
                 let endpoints: Vec<_> = containers.endpoints.iter().map(with_container).collect();
                 context.output.object("endpoint-list", &serde_json::json!({ "endpoints": endpoints }))?;
             } else {
-                let mut table = containers.trim(table(&containers.endpoints));
+                let mut table = containers.remove_unused_column(table(&containers.endpoints));
                 // Engines give endpoints and namespaces long names, which nobody types.
                 if !wide
                     && table.width() > context.output.width()
@@ -65,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: EndpointCommand) -> CliResult
 }
 
 fn detach(context: &mut Context<'_>, word: &str) -> CliResult {
-    let containers = LocalContainers::known(context);
+    let containers = LocalContainers::ask_or_empty(context);
     let links = containers.links(context, word)?;
     let mut known = containers.endpoints;
     change_links(context, links, &format!("endpoint {word} detached"), |context, name| {

@@ -21,13 +21,15 @@ pub(super) fn run(context: &mut Context<'_>, verb: IpamCommand) -> CliResult {
         }
         IpamCommand::List => {
             let list = context.call(call::ipam::List)?;
-            let containers = LocalContainers::known(context);
-            let named: Vec<_> =
-                list.iter().map(|item| WithContainer { item, container: containers.at(item.address) }).collect();
+            let containers = LocalContainers::ask_or_empty(context);
+            let named: Vec<_> = list
+                .iter()
+                .map(|item| WithContainer { item, container: containers.name_by_address(item.address) })
+                .collect();
             let mut remembered = remembered(context)?;
             remembered.retain(|known| list.iter().all(|held| held.address != known.address));
             let object = serde_json::json!({ "addresses": named, "remembered": remembered });
-            let table = containers.trim(addresses(&list, &remembered, &containers));
+            let table = containers.remove_unused_column(addresses(&list, &remembered, &containers));
             print(context, "ipam-list", &object, &table, "no address is held")?;
             Ok(exit::OK)
         }
@@ -100,7 +102,7 @@ fn addresses(list: &[IpamAddress], remembered: &[RememberedAddress], containers:
             address.address.to_string(),
             address.network.clone(),
             state,
-            containers.at(address.address).unwrap_or_default(),
+            containers.name_by_address(address.address).unwrap_or_default(),
             address.endpoint.clone().unwrap_or_default(),
             address.owner.clone().unwrap_or_default(),
         ]);

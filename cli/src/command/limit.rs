@@ -28,7 +28,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: LimitCommand) -> CliResult {
         }
         LimitCommand::List => {
             let limits = context.call(call::limit::List)?;
-            let containers = LocalContainers::known(context);
+            let containers = LocalContainers::ask_or_empty(context);
             if context.output.json {
                 let limits: Vec<_> = limits.iter().map(|limit| with_container(limit, &containers)).collect();
                 context.output.object("limit-list", &serde_json::json!({ "limits": limits }))?;
@@ -42,13 +42,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: LimitCommand) -> CliResult {
 }
 
 fn with_container<'a>(limit: &'a LimitInfo, containers: &LocalContainers) -> WithContainer<'a, LimitInfo> {
-    WithContainer { item: limit, container: containers.of(&limit.selector) }
+    WithContainer { item: limit, container: containers.name_by_endpoint(&limit.selector) }
 }
 
 /// Shows the limit with this selector, or else those of the container with this name.
 fn show(context: &mut Context<'_>, selector: &str) -> CliResult {
     let mut limits = context.call(call::limit::List)?;
-    let containers = LocalContainers::known(context);
+    let containers = LocalContainers::ask_or_empty(context);
     if limits.iter().any(|limit| limit.selector == selector) {
         limits.retain(|limit| limit.selector == selector);
     } else {
@@ -71,7 +71,7 @@ fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &LocalCont
         rate_text => format!("{rate_text}; {dropped} packets dropped"),
     };
     let mut fields = Vec::new();
-    fields.extend(containers.of(&limit.selector).map(|name| ("container", name)));
+    fields.extend(containers.name_by_endpoint(&limit.selector).map(|name| ("container", name)));
     fields.extend([
         ("addresses", units::list(&limit.prefixes)),
         ("sends", direction(limit.from, limit.dropped_from)),
@@ -85,7 +85,7 @@ fn table(limits: &[LimitInfo], containers: &LocalContainers) -> TextTable {
     for limit in limits {
         table.row(vec![
             limit.selector.clone(),
-            containers.of(&limit.selector).unwrap_or_default(),
+            containers.name_by_endpoint(&limit.selector).unwrap_or_default(),
             limit.kind.clone(),
             units::list(&limit.prefixes),
             rate_text(limit.from),
@@ -94,7 +94,7 @@ fn table(limits: &[LimitInfo], containers: &LocalContainers) -> TextTable {
             limit.dropped_to.to_string(),
         ]);
     }
-    containers.trim(table)
+    containers.remove_unused_column(table)
 }
 
 fn rate_text(rate: LimitRate) -> String {

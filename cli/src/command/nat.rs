@@ -38,10 +38,12 @@ fn show(context: &mut Context<'_>, port: HostPort) -> CliResult {
 }
 
 fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothing: &str) -> CliResult {
-    let containers = LocalContainers::known(context);
+    let containers = LocalContainers::ask_or_empty(context);
     if context.output.json {
-        let ports: Vec<_> =
-            ports.iter().map(|item| WithContainer { item, container: containers.at(item.target.ip()) }).collect();
+        let ports: Vec<_> = ports
+            .iter()
+            .map(|item| WithContainer { item, container: containers.name_by_address(item.target.ip()) })
+            .collect();
         context.output.object(schema, &serde_json::json!({ "ports": ports }))?;
     } else {
         context.output.table(&table(ports, &containers), nothing)?;
@@ -178,10 +180,10 @@ fn table(ports: &[PublishedPort], containers: &LocalContainers) -> TextTable {
         table.row(vec![
             format!("{host}/{}", port.protocol),
             port.target.to_string(),
-            containers.at(port.target.ip()).unwrap_or_default(),
+            containers.name_by_address(port.target.ip()).unwrap_or_default(),
             port.endpoint.clone().unwrap_or_else(|| "-".to_owned()),
             port.owner.clone(),
         ]);
     }
-    containers.trim(table)
+    containers.remove_unused_column(table)
 }

@@ -113,9 +113,12 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), CliError
     if !network.pool.is_empty() {
         text.push_str(&format!("  pool       {}\n", units::list(&network.pool)));
     }
-    let containers = LocalContainers::known(context);
-    let names: Vec<String> =
-        network.endpoints.iter().map(|name| containers.of(name).unwrap_or_else(|| name.clone())).collect();
+    let containers = LocalContainers::ask_or_empty(context);
+    let names: Vec<String> = network
+        .endpoints
+        .iter()
+        .map(|name| containers.name_by_endpoint(name).unwrap_or_else(|| name.clone()))
+        .collect();
     text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
     let key = DefinitionId::new(DefinitionKind::NETWORK, &network.name);
     let trials = call_if_known(context, call::definition::Trials)?.unwrap_or_default();

@@ -161,7 +161,7 @@ fn software(daemon: &VersionInfo) -> String {
     daemon.commit.as_ref().map_or_else(|| daemon.version.clone(), |commit| format!("{}+{commit}", daemon.version))
 }
 
-/// What `systemctl` prints, or why it failed.
+/// Runs `systemctl`, and returns its output or the reason why it failed.
 fn systemctl(args: &[&str]) -> Result<String, String> {
     let output =
         Command::new("systemctl").args(args).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;

@@ -24,7 +24,7 @@ impl LocalContainers {
     }
 
     /// Asks the daemon, for commands that also work without names. The list is empty if it does not answer.
-    pub(crate) fn known(context: &mut Context<'_>) -> Self {
+    pub(crate) fn ask_or_empty(context: &mut Context<'_>) -> Self {
         Self::ask(context).unwrap_or_else(|_| {
             context.disconnect();
             Self { endpoints: Vec::new() }
@@ -45,17 +45,17 @@ impl LocalContainers {
     }
 
     /// The name of the container that an endpoint belongs to.
-    pub(crate) fn of(&self, endpoint: &str) -> Option<String> {
+    pub(crate) fn name_by_endpoint(&self, endpoint: &str) -> Option<String> {
         self.endpoints.iter().find(|one| one.name == endpoint)?.container().map(str::to_owned)
     }
 
     /// The name of the container that has an address.
-    pub(crate) fn at(&self, address: IpAddr) -> Option<String> {
+    pub(crate) fn name_by_address(&self, address: IpAddr) -> Option<String> {
         self.endpoints.iter().find(|one| one.addresses.contains(&address))?.container().map(str::to_owned)
     }
 
     /// Removes [`COLUMN`] on a host where no container has a name.
-    pub(crate) fn trim(&self, mut table: TextTable) -> TextTable {
+    pub(crate) fn remove_unused_column(&self, mut table: TextTable) -> TextTable {
         if self.endpoints.iter().all(|endpoint| endpoint.container().is_none()) {
             table.remove_column(COLUMN);
         }

@@ -135,7 +135,7 @@ pub(super) fn make(request: &SetupRequest, survey: &HostSurvey) -> Result<SetupP
     let mut web_ports = survey.sites.own_ports();
     let mut sites_step = None;
     if let Some(domain) = &request.domain {
-        let changes = survey.sites.serve(domain)?;
+        let changes = survey.sites.changes_for_domain(domain)?;
         if changes.adds_proxy {
             check_web_ports(&survey.busy_web_ports)?;
             web_ports = WEB_PORTS.to_vec();

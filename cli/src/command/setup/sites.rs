@@ -27,8 +27,8 @@ pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole
     let _lock = record::lock()?;
     let mut sites = current(context)?;
 
-    let role = sites.assign(host, role);
-    let changes = sites.extend(host, role);
+    let role = sites.assign_role(host, role);
+    let changes = sites.changes_for_member(host, role);
     let remarks = write(context, sites, &changes)?;
     Ok(Done { changed: !changes.edits.is_empty(), notes: [changes.summaries(), changes.notes, remarks].concat() })
 }
@@ -53,7 +53,7 @@ pub(super) fn serve(context: &mut Context<'_>, domain: &DelegatedDomain) -> Resu
     let _lock = record::lock()?;
     let sites = current(context)?;
 
-    let changes = sites.serve(domain)?;
+    let changes = sites.changes_for_domain(domain)?;
     write(context, sites, &changes)
 }
 

@@ -247,7 +247,7 @@ fn through_site(
         traced.client = client;
     }
     if let Some(detail) = &mut detail {
-        if visitor::check_list(context, &mut tracer, detail, traced.client, is_forwarded).is_none() {
+        if visitor::check_visitor_list(context, &mut tracer, detail, traced.client, is_forwarded).is_none() {
             return Ok(tracer.end(trace));
         }
         dns_challenge::show(&mut tracer, &settings, detail);

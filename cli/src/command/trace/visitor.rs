@@ -1,4 +1,4 @@
-//! The steps that depend on who asks for a site: the address that its name has for that client, and whether the site exists for it.
+//! The steps of a trace that depend on the client: the address that a site's name has for it, and whether the site exists for it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,7 +10,7 @@ use super::tracer::RequestTracer;
 use crate::command::Context;
 
 /// Stands for the outside address of a device that this host has not heard (RFC 5737).
-const ANY_OUTSIDER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+const EXAMPLE_OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
 /// The kind of client that looks a site's name up.
 pub(super) enum DnsClientKind {
@@ -52,7 +52,7 @@ impl DnsClientKind {
 pub(super) fn leave_tunnel(tracer: &mut RequestTracer, device: &DeviceInfo) -> IpAddr {
     let (address, source) = match device.endpoint {
         Some(endpoint) => (endpoint.ip().to_canonical(), "where it was last seen"),
-        None => (ANY_OUTSIDER.into(), "for example"),
+        None => (EXAMPLE_OUTSIDE_ADDRESS.into(), "for example"),
     };
     let text = format!(
         "device:{} gets the name's outside address, and connects outside its tunnel from {address}, {source}",
@@ -87,7 +87,7 @@ pub(super) fn pass_private_sites(
 }
 
 /// Ends the trace unless the site's list has the client. Behind a trusted proxy, only ranges count.
-pub(super) fn check_list(
+pub(super) fn check_visitor_list(
     context: &mut Context<'_>,
     tracer: &mut RequestTracer,
     site: &SiteDetail,

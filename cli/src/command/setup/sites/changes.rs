@@ -1,4 +1,4 @@
-//! Decides the changes to proxies and delegations, without any I/O.
+//! Decides the changes to proxies and delegations, without any I/O. A delegation lets the containers of some hosts claim site names.
 
 use std::collections::BTreeMap;
 
@@ -67,9 +67,9 @@ impl SitesSurvey {
     }
 
     /// Returns the changes that serve a domain.
-    pub(crate) fn serve(&self, domain: &DelegatedDomain) -> Result<SiteChanges, ApiError> {
+    pub(crate) fn changes_for_domain(&self, domain: &DelegatedDomain) -> Result<SiteChanges, ApiError> {
         let mut changes = SiteChanges::default();
-        match self.proxy_of(self.own_name()).or_else(|| self.all(DefinitionKind::PROXY).next()) {
+        match self.proxy_of(self.own_name()).or_else(|| self.of_kind(DefinitionKind::PROXY).next()) {
             Some((key, table)) => self.use_proxy(key, table, &domain.acme, &mut changes)?,
             None => self.add_proxy(&domain.acme, &mut changes),
         }
@@ -80,7 +80,7 @@ impl SitesSurvey {
     }
 
     /// Records a member's role, and returns it. A role never grows: a web server that had the ports may only be stopped.
-    pub(super) fn assign(&mut self, host: &str, offered: SiteRole) -> SiteRole {
+    pub(super) fn assign_role(&mut self, host: &str, offered: SiteRole) -> SiteRole {
         let role = self.role_of(host).map_or(offered, |recorded| recorded.min(offered));
         self.record.added.extend(self.members.get(host).map(|id| (id.clone(), role)));
         role
@@ -91,10 +91,10 @@ impl SitesSurvey {
     }
 
     /// Returns the changes that give a new member its part.
-    pub(super) fn extend(&self, host: &str, role: SiteRole) -> SiteChanges {
+    pub(super) fn changes_for_member(&self, host: &str, role: SiteRole) -> SiteChanges {
         let mut changes = SiteChanges::default();
         if role == SiteRole::Excluded {
-            let listing = self.definitions.iter().filter(|(_, table)| includes(table, host));
+            let listing = self.definitions.iter().filter(|(_, table)| includes_host(table, host));
             changes.notes.extend(listing.map(|(key, _)| format!("{key} already includes {host}, and keeps it")));
             return changes;
         }
@@ -103,7 +103,7 @@ impl SitesSurvey {
 
         for (key, table) in &self.definitions {
             let is_proxy = key.kind == DefinitionKind::PROXY;
-            if includes(table, host) || is_proxy && !needs_proxy {
+            if includes_host(table, host) || is_proxy && !needs_proxy {
                 continue;
             }
 
@@ -128,7 +128,7 @@ impl SitesSurvey {
             if key.kind == DefinitionKind::PROXY { SiteRole::Proxy } else { SiteRole::InstancesOnly }
         };
         let own_roles =
-            written.iter().filter(|(_, table)| includes(table, self.own_name())).map(|(key, _)| role_in(key));
+            written.iter().filter(|(_, table)| includes_host(table, self.own_name())).map(|(key, _)| role_in(key));
         let mut added = self.record.added.clone();
         if let Some(role) = own_roles.max() {
             added.entry(self.record.owner().to_owned()).or_insert(role);
@@ -153,7 +153,7 @@ impl SitesSurvey {
 
         let table = KeyTable::from_iter([("acme".to_owned(), acme.clone().into())]);
         let mut edit = with_hosts(DefinitionId::new(DefinitionKind::PROXY, PROXY_NAME), table, &hosts);
-        edit.summary += &format!(" at ports 80 and 443, and {}", ordering(acme));
+        edit.summary += &format!(" at ports 80 and 443, and {}", describe_acme(acme));
         changes.edits.push(edit);
         changes.adds_proxy = true;
     }
@@ -165,7 +165,7 @@ impl SitesSurvey {
         desired: &KeyTable,
         changes: &mut SiteChanges,
     ) -> Result<(), ApiError> {
-        if !includes(table, self.own_name()) {
+        if !includes_host(table, self.own_name()) {
             changes.notes.push(format!("requests arrive at {key}, which runs on {}", hosts_of(table).join(", ")));
         }
 
@@ -190,7 +190,7 @@ impl SitesSurvey {
             return Err(ApiError::new(Code::Conflict, format!("--domain does not fit {key}"), why, next));
         }
 
-        let summary = format!("{key} takes the new ACME settings, and {}", ordering(&acme));
+        let summary = format!("{key} takes the new ACME settings, and {}", describe_acme(&acme));
         let mut table = table.clone();
         table.insert("acme".to_owned(), acme.into());
         changes.edits.push(PlannedEdit { key: key.clone(), table, summary });
@@ -199,9 +199,9 @@ impl SitesSurvey {
 
     fn delegate(&self, name: &str, changes: &mut SiteChanges) {
         // A narrower delegation would take the names out of a wider one, and so away from its guards.
-        let covering = self.all(DefinitionKind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
+        let covering = self.of_kind(DefinitionKind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
         match covering.max_by_key(|(key, _)| (key.name == name, key.name.len())) {
-            Some((_, table)) if includes(table, self.own_name()) => {}
+            Some((_, table)) if includes_host(table, self.own_name()) => {}
             Some((key, table)) => changes.notes.push(advice_to_add(key, table, self.own_name())),
             None => {
                 let hosts = self.hosts_with(&[SiteRole::Proxy, SiteRole::InstancesOnly]);
@@ -227,10 +227,10 @@ impl SitesSurvey {
     }
 
     pub(super) fn proxy_of(&self, host: &str) -> Option<(&DefinitionId, &KeyTable)> {
-        self.all(DefinitionKind::PROXY).find(|(_, table)| includes(table, host))
+        self.of_kind(DefinitionKind::PROXY).find(|(_, table)| includes_host(table, host))
     }
 
-    fn all(&self, kind: DefinitionKind) -> impl Iterator<Item = (&DefinitionId, &KeyTable)> {
+    fn of_kind(&self, kind: DefinitionKind) -> impl Iterator<Item = (&DefinitionId, &KeyTable)> {
         self.definitions.iter().filter(move |(key, _)| key.kind == kind)
     }
 }
@@ -242,7 +242,7 @@ fn hosts_of(table: &KeyTable) -> Vec<&str> {
     }
 }
 
-fn includes(table: &KeyTable, host: &str) -> bool {
+fn includes_host(table: &KeyTable, host: &str) -> bool {
     hosts_of(table).into_iter().any(|listed| listed == host || listed == "all")
 }
 
@@ -261,7 +261,7 @@ fn with_hosts(key: DefinitionId, mut table: KeyTable, hosts: &[&str]) -> Planned
     PlannedEdit { key, table, summary }
 }
 
-fn ordering(acme: &KeyTable) -> String {
+fn describe_acme(acme: &KeyTable) -> String {
     let authority = acme.get("directory").and_then(Value::as_str).unwrap_or("Let's Encrypt");
     let is_by_dns = acme.get("challenge").is_some_and(|challenge| challenge == "dns-01");
     let method = if is_by_dns { " by DNS, with /etc/overlay-proxy/acme.env," } else { "" };

@@ -31,7 +31,7 @@ fn apply(sites: &mut SitesSurvey, decide: impl Fn(&SitesSurvey) -> SiteChanges) 
 }
 
 fn example(sites: &SitesSurvey) -> SiteChanges {
-    sites.serve(&domain("a.test", "me@a.test")).unwrap()
+    sites.changes_for_domain(&domain("a.test", "me@a.test")).unwrap()
 }
 
 fn serving() -> SitesSurvey {
@@ -43,9 +43,9 @@ fn serving() -> SitesSurvey {
 #[test]
 fn own_definitions_follow_added_hosts_once() {
     let mut sites = serving();
-    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "*.a.test a.test edge");
-    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "");
-    assert_eq!(apply(&mut sites, |sites| sites.extend("h3", SiteRole::InstancesOnly)), "*.a.test a.test");
+    assert_eq!(apply(&mut sites, |sites| sites.changes_for_member("h2", SiteRole::Proxy)), "*.a.test a.test edge");
+    assert_eq!(apply(&mut sites, |sites| sites.changes_for_member("h2", SiteRole::Proxy)), "");
+    assert_eq!(apply(&mut sites, |sites| sites.changes_for_member("h3", SiteRole::InstancesOnly)), "*.a.test a.test");
     assert_eq!(apply(&mut sites, example), "");
 
     let expected = json!({ "hosts": ["h1", "h2"], "acme": { "email": "me@a.test" } });
@@ -62,16 +62,16 @@ fn edited_or_foreign_definition_gets_advice_instead() {
         .definitions
         .insert(DefinitionId::new(DefinitionKind::DELEGATION, "b.test"), table(json!({ "hosts": ["h1"] })));
 
-    let notes = sites.extend("h2", SiteRole::Proxy).notes;
+    let notes = sites.changes_for_member("h2", SiteRole::Proxy).notes;
     assert!(notes[0].contains("`overlayctl site allow '*.a.test' --hosts h7,h2`") && notes.len() == 2, "{notes:?}");
-    assert_eq!(apply(&mut sites, |sites| sites.extend("h2", SiteRole::Proxy)), "a.test edge");
+    assert_eq!(apply(&mut sites, |sites| sites.changes_for_member("h2", SiteRole::Proxy)), "a.test edge");
 }
 
 #[test]
 fn full_proxy_takes_no_more_hosts() {
     let mut sites = serving();
     for number in 2..=9 {
-        let changed = apply(&mut sites, |sites| sites.extend(&format!("h{number}"), SiteRole::Proxy));
+        let changed = apply(&mut sites, |sites| sites.changes_for_member(&format!("h{number}"), SiteRole::Proxy));
         assert_eq!(changed.contains("edge"), number <= 8);
     }
 }
@@ -90,10 +90,10 @@ fn names_under_a_wider_delegation_keep_its_guards() {
 fn acme_settings_change_only_in_an_own_proxy() {
     let mut sites = serving();
     let corrected = domain("a.test", "you@a.test");
-    assert_eq!(sites.serve(&corrected).unwrap().edits.len(), 1);
+    assert_eq!(sites.changes_for_domain(&corrected).unwrap().edits.len(), 1);
 
     sites.record.written.clear();
-    assert!(sites.serve(&corrected).is_err());
+    assert!(sites.changes_for_domain(&corrected).is_err());
     assert_eq!(apply(&mut sites, example), "");
 }
 
@@ -113,12 +113,15 @@ fn role_shrinks_but_never_grows() {
     let mut sites = serving();
     sites.members.insert("h2".to_owned(), "id-h2".to_owned());
     for role in [SiteRole::Proxy, SiteRole::InstancesOnly, SiteRole::Excluded] {
-        assert_eq!(sites.assign("h2", role), role);
-        assert_eq!(sites.assign("h2", SiteRole::Proxy), role);
+        assert_eq!(sites.assign_role("h2", role), role);
+        assert_eq!(sites.assign_role("h2", SiteRole::Proxy), role);
     }
 
-    assert!(sites.extend("h2", SiteRole::Excluded).edits.is_empty());
-    assert_eq!(sites.serve(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"], json!(["h1"]));
+    assert!(sites.changes_for_member("h2", SiteRole::Excluded).edits.is_empty());
+    assert_eq!(
+        sites.changes_for_domain(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"],
+        json!(["h1"])
+    );
 }
 
 /// The view of h2, which has no record of its own. The id of h1 is empty.
@@ -134,12 +137,15 @@ fn promoted(first: &SitesSurvey) -> SitesSurvey {
 fn promoted_host_extends_what_the_first_wrote_and_the_first_carries_on() {
     let mut first = serving();
     let mut second = promoted(&first);
-    assert_eq!(apply(&mut second, |sites| sites.extend("h3", SiteRole::Proxy)), "*.a.test a.test edge");
+    assert_eq!(apply(&mut second, |sites| sites.changes_for_member("h3", SiteRole::Proxy)), "*.a.test a.test edge");
 
     first.definitions = second.definitions.clone();
-    assert!(first.extend("h4", SiteRole::Proxy).edits.is_empty(), "the control: its own record is out of date");
+    assert!(
+        first.changes_for_member("h4", SiteRole::Proxy).edits.is_empty(),
+        "the control: its own record is out of date"
+    );
     first.record.merge(second.shared_record());
-    assert_eq!(apply(&mut first, |sites| sites.extend("h4", SiteRole::Proxy)), "*.a.test a.test edge");
+    assert_eq!(apply(&mut first, |sites| sites.changes_for_member("h4", SiteRole::Proxy)), "*.a.test a.test edge");
     assert_eq!(first.shared_record().written.len(), 3);
 }
 
@@ -152,7 +158,10 @@ fn promoted_host_respects_edits_and_earlier_roles() {
     first.record.added.insert("id-h3".to_owned(), SiteRole::Excluded);
 
     let mut second = promoted(&first);
-    assert_eq!(second.assign("h3", SiteRole::Proxy), SiteRole::Excluded);
-    assert_eq!(apply(&mut second, |sites| sites.extend("h4", SiteRole::Proxy)), "a.test edge");
-    assert_eq!(second.serve(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"], json!(["h2", "h1"]));
+    assert_eq!(second.assign_role("h3", SiteRole::Proxy), SiteRole::Excluded);
+    assert_eq!(apply(&mut second, |sites| sites.changes_for_member("h4", SiteRole::Proxy)), "a.test edge");
+    assert_eq!(
+        second.changes_for_domain(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"],
+        json!(["h2", "h1"])
+    );
 }

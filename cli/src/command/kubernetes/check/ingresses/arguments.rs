@@ -28,7 +28,7 @@ pub(super) fn migrate(controller: &NginxController<'_>, named: &NamedObjects, cl
             "configmap" => config_map::migrate(controller, value, named, class),
             "default-ssl-certificate" => match controller.object(value) {
                 Some(secret) => class.values["defaultCertificate"] = json!(secret.to_string()),
-                None => class.differs(
+                None => class.add_difference(
                     IngressScope::All,
                     format!("--{flag} is not a plain NAMESPACE/NAME, so set defaultCertificate yourself"),
                 ),
@@ -37,14 +37,14 @@ pub(super) fn migrate(controller: &NginxController<'_>, named: &NamedObjects, cl
                 let protocol = if flag.starts_with("tcp") { "TCP" } else { "UDP" };
                 for (port, backend) in entries(config_map::read(controller, value, named, class)) {
                     let why = format!("{protocol} port {port} to {backend} needs a Gateway with a {protocol}Route");
-                    class.differs(IngressScope::OtherTraffic, why);
+                    class.add_difference(IngressScope::OtherTraffic, why);
                 }
             }
             "annotations-prefix" => check_prefix(value, class),
             _ if READ_ELSEWHERE.contains(flag) || HARMLESS.contains(flag) => {}
             _ => {
                 if let Some((scope, consequence)) = loss(controller, flag) {
-                    class.differs(scope, format!("--{flag} is not carried over, so {consequence}"));
+                    class.add_difference(scope, format!("--{flag} is not carried over, so {consequence}"));
                 }
             }
         }
@@ -52,7 +52,7 @@ pub(super) fn migrate(controller: &NginxController<'_>, named: &NamedObjects, cl
 
     if !controller.is_on("enable-ssl-passthrough") {
         let why = "ssl-passthrough takes effect, while ingress-nginx ignores it without --enable-ssl-passthrough";
-        class.differs(IngressScope::annotated("ssl-passthrough"), why);
+        class.add_difference(IngressScope::annotated("ssl-passthrough"), why);
     }
 }
 
@@ -83,6 +83,6 @@ fn check_prefix(prefix: &str, class: &mut CounterpartClass) {
         "--annotations-prefix is not carried over, so annotations and their protections count under {NGINX_PREFIX}, \
          and not under {prefix}"
     );
-    class.differs(IngressScope::annotated(""), &why);
-    class.differs(IngressScope::Annotated(prefix), why);
+    class.add_difference(IngressScope::annotated(""), &why);
+    class.add_difference(IngressScope::Annotated(prefix), why);
 }

@@ -27,7 +27,7 @@ pub(super) fn read<'a>(
 ) -> &'a Value {
     let key = controller.object(reference).ok_or("that is not a plain NAMESPACE/NAME");
     key.and_then(|key| named.data(NamedKind::ConfigMap, &key)).unwrap_or_else(|why| {
-        class.could_not_read(&format!("the ConfigMap {reference}"), why);
+        class.note_unreadable(&format!("the ConfigMap {reference}"), why);
         &Value::Null
     })
 }
@@ -84,8 +84,10 @@ fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass
     for scope in SNIPPETS.map(IngressScope::annotated) {
         match allows_snippets {
             Some(true) => {}
-            Some(false) => class.differs(scope, "its snippet applies, although allow-snippet-annotations is off"),
-            None => class.may_differ(
+            Some(false) => {
+                class.add_difference(scope, "its snippet applies, although allow-snippet-annotations is off")
+            }
+            None => class.add_possible_difference(
                 scope,
                 "without allow-snippet-annotations, only old releases of ingress-nginx take its snippet",
             ),
@@ -97,15 +99,17 @@ fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass
         // Only snippets are critical.
         Some(level) if level.eq_ignore_ascii_case("High") => {
             for scope in SNIPPETS.map(IngressScope::annotated) {
-                class.differs(scope, "it is served, although its snippet exceeds annotations-risk-level");
+                class.add_difference(scope, "it is served, although its snippet exceeds annotations-risk-level");
             }
         }
-        Some(_) => class
-            .may_differ(IngressScope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it"),
+        Some(_) => class.add_possible_difference(
+            IngressScope::annotated(""),
+            "annotations-risk-level may keep ingress-nginx from serving it",
+        ),
         None => {}
     }
     if keys.remove("annotation-value-word-blocklist").is_some() {
-        class.may_differ(
+        class.add_possible_difference(
             IngressScope::annotated(""),
             "annotation-value-word-blocklist may keep ingress-nginx from serving it",
         );
@@ -113,14 +117,14 @@ fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass
 
     keys.remove("global-allowed-response-headers");
     let why = "ingress-nginx refuses its requests unless global-allowed-response-headers has all its custom-headers";
-    class.may_differ(IngressScope::annotated("custom-headers"), why);
+    class.add_possible_difference(IngressScope::annotated("custom-headers"), why);
 }
 
 fn migrate_key(key: &str, value: &str, class: &mut CounterpartClass) {
     if MIGRATED_SWITCHES.contains(key) && parse_bool(value).is_none() {
         let why =
             format!("{key} of the ConfigMap has a spelling that ingress-nginx rejects, so its default is assumed");
-        return class.may_differ(IngressScope::All, why);
+        return class.add_possible_difference(IngressScope::All, why);
     }
 
     let cause = match annotation_for(key).map(|name| class.annotate(name, value)) {
@@ -131,7 +135,7 @@ fn migrate_key(key: &str, value: &str, class: &mut CounterpartClass) {
     };
 
     let (scope, consequence) = config_keys::loss(key);
-    class.differs(scope, format!("{key} of the ConfigMap is not carried over, so {consequence}{cause}"));
+    class.add_difference(scope, format!("{key} of the ConfigMap is not carried over, so {consequence}{cause}"));
 }
 
 /// The default annotation that takes a key's value.
@@ -151,7 +155,7 @@ fn migrate_headers(key: &str, annotation: &str, headers: &Value, class: &mut Cou
         lines.push(format!("{name}: {}", value.trim().replace(['\r', '\n'], " ")));
         if let Err(why) = class.annotate(annotation, &lines.join("\n")) {
             lines.pop();
-            class.differs(IngressScope::All, format!("the header {name} of {key} is not carried over ({why})"));
+            class.add_difference(IngressScope::All, format!("the header {name} of {key} is not carried over ({why})"));
         }
     }
 }
@@ -171,7 +175,7 @@ fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) 
     let ranges: Vec<_> = given.split(',').map(str::trim).filter(|range| !range.is_empty()).map(masked).collect();
     if let Err(fault) = ProxyDefinition::parse(&json!({ "hosts": "pod", "trusted": ranges }).to_string()) {
         let why = format!("proxy-real-ip-cidr is not carried over, so the balancer in front is not trusted ({fault})");
-        return class.differs(IngressScope::All, why);
+        return class.add_difference(IngressScope::All, why);
     }
     if ranges.iter().any(|range| range == EVERYBODY) {
         let why = "as in ingress-nginx, whoever reaches the proxies can claim any client address";
@@ -184,7 +188,7 @@ fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) 
         if uses_forwarded {
             let why = "use-forwarded-headers is not carried over beside use-proxy-protocol, so X-Forwarded-Proto \
                        counts only once its sender is in proxy.trusted";
-            class.differs(IngressScope::All, why);
+            class.add_difference(IngressScope::All, why);
         }
         return;
     }
@@ -196,7 +200,7 @@ fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) 
     if let Some(header) = header {
         let why =
             format!("forwarded-for-header is not carried over, so ranges and limits use X-Forwarded-For, not {header}");
-        class.differs(IngressScope::All, why);
+        class.add_difference(IngressScope::All, why);
     }
 }
 

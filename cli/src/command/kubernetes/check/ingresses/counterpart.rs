@@ -1,4 +1,4 @@
-//! The values that replace an old controller, and what they cannot express.
+//! The *counterpart* of an old Ingress controller: the chart's values that replace it, and the differences that remain.
 
 use overlay_routes::kubernetes::ingress::{ClassSettings, IngressFidelity};
 use serde::Deserialize as _;
@@ -104,11 +104,11 @@ impl CounterpartClass {
         );
     }
 
-    pub(super) fn differs(&mut self, scope: IngressScope, why: impl Into<String>) {
+    pub(super) fn add_difference(&mut self, scope: IngressScope, why: impl Into<String>) {
         self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: IngressFidelity::Different });
     }
 
-    pub(super) fn may_differ(&mut self, scope: IngressScope, why: impl Into<String>) {
+    pub(super) fn add_possible_difference(&mut self, scope: IngressScope, why: impl Into<String>) {
         self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: IngressFidelity::NotCompared });
     }
 
@@ -116,9 +116,9 @@ impl CounterpartClass {
         self.advice.push(MigrationAdvice { why: why.into(), next });
     }
 
-    pub(super) fn could_not_read(&mut self, what: &str, why: &str) {
+    pub(super) fn note_unreadable(&mut self, what: &str, why: &str) {
         self.incomplete = Some(format!("{what} could not be read: {why}"));
-        self.differs(
+        self.add_difference(
             IngressScope::All,
             format!("{what} could not be read, so settings and protections may be missing: {why}"),
         );

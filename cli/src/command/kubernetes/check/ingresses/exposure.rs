@@ -40,7 +40,7 @@ pub(super) fn migrate(controller: &NginxController<'_>, services: &[Service], cl
         for other in others.iter().filter(|other| is_exposed(other)) {
             let why =
                 format!("a class has one Service, so the clients of {} need one that you make", other.full_name());
-            class.differs(IngressScope::OtherTraffic, why);
+            class.add_difference(IngressScope::OtherTraffic, why);
         }
     }
 
@@ -173,7 +173,7 @@ fn migrate_source_ranges(service: &Service, class: &mut CounterpartClass) {
     for range in given {
         match parse_range(range) {
             Some(prefix) => ranges.push(prefix.to_string()),
-            None => class.differs(
+            None => class.add_difference(
                 IngressScope::All,
                 format!("the source range {range:?} is not valid, so its clients are kept out"),
             ),
@@ -203,7 +203,7 @@ fn check_host_ports(controller: &NginxController<'_>, class: &mut CounterpartCla
         let why = format!(
             "ingress-nginx listens only at the hostIP {address}, but hostPorts are open at every address of a node"
         );
-        class.differs(IngressScope::All, why);
+        class.add_difference(IngressScope::All, why);
     }
     true
 }
@@ -274,7 +274,7 @@ fn check_ports(service: &Service, controller: &NginxController<'_>, class: &mut 
                 service.full_name(),
                 port.port
             );
-            class.differs(IngressScope::All, why);
+            class.add_difference(IngressScope::All, why);
         }
     }
 }

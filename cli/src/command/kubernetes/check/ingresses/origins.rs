@@ -232,12 +232,12 @@ fn counterpart_of_nginx(controller: &NginxController<'_>, cluster: &ClusterObjec
     arguments::migrate(controller, &cluster.named, &mut class);
     match &cluster.services {
         Ok(services) => exposure::migrate(controller, services, &mut class),
-        Err(why) => class.could_not_read("the controller's Service", why),
+        Err(why) => class.note_unreadable("the controller's Service", why),
     }
     exposure::check_policies(controller, known(&cluster.network_policies), &mut class);
 
     if controller.has_own_template() {
-        class.differs(
+        class.add_difference(
             IngressScope::All,
             "a custom template of nginx is not carried over, so any protection in it is missing",
         );
@@ -254,12 +254,12 @@ fn counterpart_of_class(origin: &MigrationOrigin<'_>, cluster: &ClusterObjects) 
         // Only nginx limits bodies by default.
         class.values =
             if owner.contains("nginx") { json!({}) } else { json!({ "annotations": { "proxy-body-size": "0" } }) };
-        class.differs(
+        class.add_difference(
             IngressScope::All,
             format!("the settings of {owner} are not read, so any protection in them is missing"),
         );
     } else if let Err(why) = cluster.deployments.as_ref().and(cluster.daemon_sets.as_ref()) {
-        class.could_not_read("the old controller", why);
+        class.note_unreadable("the old controller", why);
     } else {
         let why = "no old controller was found, so the defaults of ingress-nginx are assumed";
         class.advise(why, "if one runs elsewhere, add its settings and protections to the values");
