@@ -90,3 +90,13 @@ pub(crate) mod storage {
 pub(crate) mod storage_flows {
     pub use crate::storage::flows::{LoadedFlows as Loaded, SaveMetrics as SaveFigures};
 }
+
+impl crate::discovery::services::ServiceRegistry {
+    #[doc(hidden)]
+    pub fn keep_attached(
+        &self,
+        attachments: &std::collections::BTreeMap<String, overlay_plumbing::attachment::LocalAttachment>,
+    ) -> bool {
+        self.retain_attached(attachments)
+    }
+}

@@ -13,21 +13,21 @@ use super::access::AccessLevel;
 use crate::net::quota::{ClientQuota, QuotaExceeded, QuotaPermit};
 
 /// Concurrent connections, apart from those of the proxies. A script's 200 commands leave room for the plugins.
-pub(super) const ALL: usize = 256;
+pub(super) const MAX_CONNECTIONS: usize = 256;
 /// Concurrent connections of all read-only users together.
-const READ_ONLY: usize = 48;
+const MAX_READ_ONLY_CONNECTIONS: usize = 48;
 /// Concurrent connections of one read-only user.
-const OF_ONE: usize = 24;
+const MAX_PER_READ_ONLY_USER: usize = 24;
 /// Concurrent connections of each proxy. It has two or three, and so has each process that it has replaced and that still finishes requests.
-const PROXY: usize = 12;
+const MAX_PER_PROXY: usize = 12;
 /// Concurrent changes of definitions, whether they run or wait.
-const WRITERS: usize = 64;
+const MAX_WRITERS: usize = 64;
 /// The changes that run. They still take turns with those of other hosts, and must be so few that all meet their deadline.
-const RUNNING_WRITERS: usize = 8;
+const MAX_RUNNING_WRITERS: usize = 8;
 /// The longest that another change waits to become one of them.
 const WRITER_WAIT: Duration = Duration::from_secs(20);
 /// Concurrent requests above 1 MiB, from read-only users and again from the others. Each user has one at a time.
-const LARGE_REQUESTS: usize = 2;
+const MAX_LARGE_REQUESTS: usize = 2;
 
 /// The quotas of connections, by user id.
 #[derive(Debug)]
@@ -53,28 +53,32 @@ type ConnectionSlot = (QuotaPermit<u32>, Option<QuotaPermit<u32>>);
 impl ConnectionLimits {
     pub(super) fn new() -> Self {
         Self {
-            all: ClientQuota::new(ALL, ALL),
-            read_only: ClientQuota::new(READ_ONLY, OF_ONE),
-            proxy: ClientQuota::new(2 * PROXY, PROXY),
-            writers: ClientQuota::new(WRITERS, WRITERS),
-            running_writers: Semaphore::new(RUNNING_WRITERS),
-            large_requests: ClientQuota::new(LARGE_REQUESTS, 1),
-            large_read_only_requests: ClientQuota::new(LARGE_REQUESTS, 1),
+            all: ClientQuota::new(MAX_CONNECTIONS, MAX_CONNECTIONS),
+            read_only: ClientQuota::new(MAX_READ_ONLY_CONNECTIONS, MAX_PER_READ_ONLY_USER),
+            proxy: ClientQuota::new(2 * MAX_PER_PROXY, MAX_PER_PROXY),
+            writers: ClientQuota::new(MAX_WRITERS, MAX_WRITERS),
+            running_writers: Semaphore::new(MAX_RUNNING_WRITERS),
+            large_requests: ClientQuota::new(MAX_LARGE_REQUESTS, 1),
+            large_read_only_requests: ClientQuota::new(MAX_LARGE_REQUESTS, 1),
         }
     }
 
     /// Takes a slot for a user, or returns the refusal to send.
     pub(super) fn take(&self, uid: u32, right: AccessLevel) -> Result<ConnectionSlot, ApiError> {
         if matches!(right, AccessLevel::Proxy | AccessLevel::Mesh) {
-            let slot = self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is the limit for the proxy"))?;
+            let slot = self.proxy.take(uid).ok_or_else(|| busy(MAX_PER_PROXY, "that is the limit for the proxy"))?;
             return Ok((slot, None));
         }
 
-        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is the limit for the daemon"))?;
+        let slot = self.all.take(uid).ok_or_else(|| busy(MAX_CONNECTIONS, "that is the limit for the daemon"))?;
         match (right < AccessLevel::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
             Ok(read_only) => Ok((slot, read_only)),
-            Err(QuotaExceeded::Total) => Err(busy(READ_ONLY, "that is the limit for all read-only users together")),
-            Err(QuotaExceeded::PerClient) => Err(busy(OF_ONE, "that is the limit for one read-only user")),
+            Err(QuotaExceeded::Total) => {
+                Err(busy(MAX_READ_ONLY_CONNECTIONS, "that is the limit for all read-only users together"))
+            }
+            Err(QuotaExceeded::PerClient) => {
+                Err(busy(MAX_PER_READ_ONLY_USER, "that is the limit for one read-only user"))
+            }
         }
     }
 
@@ -116,12 +120,12 @@ mod tests {
         let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, AccessLevel::Read)).collect();
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [24, 24, 0, 0, 0, 0, 0, 0, 0, 0]);
         let root = fill(0, AccessLevel::Change);
-        assert_eq!(root.len(), ALL - READ_ONLY);
-        assert_eq!(fill(900, AccessLevel::Proxy).len(), PROXY);
+        assert_eq!(root.len(), MAX_CONNECTIONS - MAX_READ_ONLY_CONNECTIONS);
+        assert_eq!(fill(900, AccessLevel::Proxy).len(), MAX_PER_PROXY);
         assert_eq!(limits.take(0, AccessLevel::Change).expect_err("full").code, "BUSY");
         drop((held, root));
         assert!(limits.all.is_unused() && limits.read_only.is_unused());
-        assert_eq!(fill(0, AccessLevel::Change).len(), ALL);
+        assert_eq!(fill(0, AccessLevel::Change).len(), MAX_CONNECTIONS);
     }
 
     #[tokio::test]
@@ -129,14 +133,14 @@ mod tests {
         let limits = ConnectionLimits::new();
         let mut running = Vec::new();
         let mut waiting = Vec::new();
-        for _ in 0..WRITERS {
+        for _ in 0..MAX_WRITERS {
             let mut admission = Box::pin(limits.admit_writer(0));
             match timeout(Duration::ZERO, &mut admission).await {
                 Ok(permit) => running.push(permit.expect("admitted")),
                 Err(_) => waiting.push(admission),
             }
         }
-        assert_eq!(running.len(), RUNNING_WRITERS);
+        assert_eq!(running.len(), MAX_RUNNING_WRITERS);
         assert!(matches!(timeout(Duration::ZERO, limits.admit_writer(0)).await, Ok(Err(_))));
 
         running.clear();

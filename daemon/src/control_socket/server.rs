@@ -1,4 +1,4 @@
-//! The socket and its connections.
+//! The server of the control socket: it accepts connections, checks each caller's rights, and passes requests to the handler.
 
 use std::future::Future;
 use std::io;
@@ -107,7 +107,7 @@ impl ControlServer {
     }
 
     /// Waits for a moment without requests. One may depend on another, as a new pod's does on the agent's tables.
-    pub(crate) async fn quiet(&self) {
+    pub(crate) async fn wait_until_idle(&self) {
         let _ = self.running.subscribe().wait_for(|running| *running == 0).await;
     }
 
@@ -256,7 +256,7 @@ async fn serve<B: RequestHandler>(
             let events = backend.events();
             return tokio::select! {
                 _ = wait_for_shutdown(shutdown) => Ok(()),
-                followed = follow(&mut stream, events) => followed,
+                followed = stream_events(&mut stream, events) => followed,
             };
         }
         if let Request::Capture(request) = &request {
@@ -357,7 +357,7 @@ fn deadline_of(request: &Request) -> Duration {
 }
 
 /// Sends events until the caller goes away or falls behind.
-async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>) -> Result<(), FrameError> {
+async fn stream_events(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>) -> Result<(), FrameError> {
     let begun = Response::Done { changed: false, notes: Vec::new() };
     send(stream, ControlReply::Ok(Box::new(begun))).await?;
     loop {

@@ -119,7 +119,7 @@ fn second_daemon_is_refused_and_left_over_socket_replaced() {
 fn surplus_connection_is_told_so() {
     with_server(own(), |path, _| {
         let mut held: Vec<ControlClient> =
-            (0..super::limits::ALL).map(|_| ControlClient::connect(path).expect("connects")).collect();
+            (0..super::limits::MAX_CONNECTIONS).map(|_| ControlClient::connect(path).expect("connects")).collect();
         for client in &mut held {
             client.call(Request::Version).expect("answered");
         }

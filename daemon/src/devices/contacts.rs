@@ -102,7 +102,7 @@ impl DeviceContacts {
     }
 
     /// Starts a handshake with each device that may still use a session which this host has lost.
-    pub(crate) fn call_back(&self) {
+    pub(crate) fn restart_handshakes(&self) {
         for known in self.gossip_view.view.load().devices.by_name.values() {
             let Some((peer, contact)) = self.peer(known).zip(self.last(known)) else { continue };
             if contact.age_at(unix_ms()) > SAVE_INTERVAL + SESSION_LIFETIME {

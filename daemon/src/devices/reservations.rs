@@ -33,11 +33,11 @@ pub(crate) struct DeviceReservations {
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) plumbing: PlumbingHandle,
     /// Held during a correction, and from an allocation until its definition is stored.
-    pub(crate) changing: Mutex<()>,
+    pub(crate) change_lock: Mutex<()>,
 }
 
 impl DeviceReservations {
-    /// Reserves a free address of each family. The caller holds `changing`.
+    /// Reserves a free address of each family. The caller holds `change_lock`.
     pub(crate) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
         let name = name.to_owned();
         self.change(move |plumber| {
@@ -48,8 +48,8 @@ impl DeviceReservations {
         .await
     }
 
-    /// Corrects the reservations, and returns the failures by device. The caller holds `changing`.
-    pub(crate) async fn correct(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
+    /// Corrects the reservations, and returns the failures by device. The caller holds `change_lock`.
+    pub(crate) async fn reconcile(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
         let held = self.plumbing.read(|plumber| plumber.address_book().held).await?;
         let mut failures = BTreeMap::new();
 
@@ -75,7 +75,7 @@ impl DeviceReservations {
             let Some(name) = device_of(owner) else { continue };
             match missing.get(address) {
                 Some(device) if device == name => _ = missing.remove(address),
-                None if may_return(&current, name, *address) => {}
+                None if may_need_address_again(&current, name, *address) => {}
                 _ => corrections.push(ReservationFix {
                     action: ReservationAction::Release,
                     name: name.to_owned(),
@@ -167,7 +167,7 @@ pub(crate) fn device_of(owner: &str) -> Option<&str> {
 }
 
 /// Whether a device may need an address again: after a trial, or under a release that can read its definition.
-fn may_return(current: &Definitions, name: &str, address: IpAddr) -> bool {
+fn may_need_address_again(current: &Definitions, name: &str, address: IpAddr) -> bool {
     let key = DefinitionId::new(DefinitionKind::DEVICE, name);
     let mut texts = possible_texts(current, &key, unix_ms());
     texts.any(|text| DeviceSpec::parse(&key, text).ok().is_none_or(|device| device.addresses.contains(&address)))

@@ -50,7 +50,7 @@ impl DeviceTask {
                 faults = self.follow_store() => faults,
                 _ = stop.changed() => break,
             };
-            self.contacts.call_back();
+            self.contacts.restart_handshakes();
             self.contacts.save(SAVE_INTERVAL).await;
 
             tokio::select! {
@@ -66,9 +66,9 @@ impl DeviceTask {
 
     /// Corrects the reservations, reports the devices that cannot connect, and returns their faults by name.
     pub(crate) async fn follow_store(&self) -> BTreeMap<String, DeviceFault> {
-        let _changing = self.reservations.changing.lock().await;
+        let _changing = self.reservations.change_lock.lock().await;
         // This fails only while the daemon stops.
-        let failures = self.reservations.correct().await.unwrap_or_default();
+        let failures = self.reservations.reconcile().await.unwrap_or_default();
 
         let devices = &self.gossip_view.view.load().devices;
         let mut faults = BTreeMap::new();

@@ -18,7 +18,7 @@ const UNIT: &str = "consul.service";
 /// # Errors
 /// When the address is left to the agent.
 pub(crate) fn leave_to_agent(config: &Config, key: &str) -> io::Result<()> {
-    if is_left(config, key, Path::new(ENABLED)) {
+    if is_left_to_agent(config, key, Path::new(ENABLED)) {
         return Err(io::Error::other(format!(
             "{UNIT} is enabled on this host, and the address is left to Consul's agent"
         )));
@@ -26,7 +26,7 @@ pub(crate) fn leave_to_agent(config: &Config, key: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn is_left(config: &Config, key: &str, enabled: &Path) -> bool {
+fn is_left_to_agent(config: &Config, key: &str, enabled: &Path) -> bool {
     // A package that was removed may leave a link to nowhere.
     let wants =
         |directory: &Path| directory.extension().is_some_and(|kind| kind == "wants") && directory.join(UNIT).exists();
@@ -43,18 +43,18 @@ mod tests {
         let units = tempfile::tempdir().expect("a directory");
         let wants = units.path().join("multi-user.target.wants");
         std::fs::create_dir(&wants).expect("writable");
-        let is_left = |text: &str| {
+        let is_left_to_agent = |text: &str| {
             let config = Config::parse(text, "test").expect("a configuration");
-            is_left(&config, "services.http", units.path())
+            is_left_to_agent(&config, "services.http", units.path())
         };
-        assert!(!is_left(""), "no agent");
+        assert!(!is_left_to_agent(""), "no agent");
         let unit = units.path().join(UNIT);
         std::fs::write(&unit, "").expect("writable");
-        assert!(!is_left(""), "one that is not enabled");
+        assert!(!is_left_to_agent(""), "one that is not enabled");
         std::os::unix::fs::symlink(&unit, wants.join(UNIT)).expect("writable");
-        assert!(is_left(""));
-        assert!(!is_left("[services]\nhttp = \"127.0.0.1:8500\"\n"));
+        assert!(is_left_to_agent(""));
+        assert!(!is_left_to_agent("[services]\nhttp = \"127.0.0.1:8500\"\n"));
         std::fs::remove_file(&unit).expect("writable");
-        assert!(!is_left(""), "one that is gone");
+        assert!(!is_left_to_agent(""), "one that is gone");
     }
 }

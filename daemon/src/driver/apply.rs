@@ -63,7 +63,7 @@ impl Driver {
         for peer in out.low_order_keys {
             tracing::error!(%peer, "the peer's WireGuard key is a low-order point; no tunnel");
         }
-        out.gossip.iter().for_each(|event| membership::cut_revoked(event, &self.parts));
+        out.gossip.iter().for_each(|event| membership::end_revoked_flows(event, &self.parts));
         if let Some(at) = self.channels.membership.end_iteration(&self.parts, &self.gossip, now) {
             self.director.schedule(TimedTask::Save, at);
         }
@@ -144,7 +144,7 @@ impl Driver {
             parts.gossip_view.view.store(view);
         }
         if let Some(statuses) = out.policy_statuses.take() {
-            parts.policy_state.heard.store(statuses);
+            parts.policy_state.member_statuses.store(statuses);
         }
         if let Some(pod_stats) = out.census.take() {
             *parts.kubernetes.pod_stats.lock() = pod_stats;
@@ -191,10 +191,10 @@ impl Driver {
 
     fn apply_edge(&mut self, out: &mut DirectorOutputs, now: Instant) {
         if let Some(orders) = out.elections.take() {
-            self.order_elections(orders);
+            self.update_elections(orders);
         }
         if !out.prompts.is_empty() {
-            self.prompt_clients(&out.prompts, now);
+            self.prompt_egress_clients(&out.prompts, now);
         }
         let state = &self.parts.edge;
         if let Some((report, problems)) = out.edge.take() {
@@ -210,19 +210,19 @@ impl Driver {
         }
     }
 
-    pub(super) fn order_elections(&mut self, orders: ElectionOrders) {
+    pub(super) fn update_elections(&mut self, orders: ElectionOrders) {
         if self.io.take_over_state.is_muted {
-            self.io.take_over_state.orders = Some(orders);
+            self.io.take_over_state.pending_orders = Some(orders);
             return;
         }
-        let (neighbours, outcomes) = (&mut self.io.neighbours, &self.feeds.outcomes);
+        let (neighbours, outcomes) = (&mut self.io.election_threads, &self.feeds.outcome_sender);
         if neighbours.take_if(|it| orders.addresses.is_empty() || !it.is_running()).is_some() {
             outcomes.send_replace(ElectionOutcomes::new());
         }
         if neighbours.is_none() && !orders.addresses.is_empty() {
             let mark = self.parts.settings.config.load().plumbing.mark_socket;
             let failed = |error: &_| tracing::warn!(cause = %error, "this host cannot announce edge addresses yet");
-            let terms = self.io.take_over_state.take_terms();
+            let terms = self.io.take_over_state.take_announced();
             *neighbours =
                 ElectionThreads::start(self.gossip.host_id(), mark, outcomes.clone(), terms).inspect_err(failed).ok();
         }
@@ -231,7 +231,7 @@ impl Driver {
         }
     }
 
-    fn prompt_clients(&self, addresses: &BTreeSet<IpAddr>, now: Instant) {
+    fn prompt_egress_clients(&self, addresses: &BTreeSet<IpAddr>, now: Instant) {
         let path = &self.parts.packet_path;
         let tables = &path.shared.snapshot.load().tables;
         let is_meant = |client, server| {

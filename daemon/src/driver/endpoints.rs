@@ -25,13 +25,13 @@ pub(crate) use names::publish_names;
 use slow::SlowListing;
 
 /// The limit on published local addresses. It leaves room for one externally observed address per family.
-const MAX_OWN: usize = MAX_ENDPOINTS - 2;
+const MAX_OWN_ENDPOINTS: usize = MAX_ENDPOINTS - 2;
 /// How long notifications are gathered before a scan, and the shortest pause between two scans.
-const GATHER: Duration = Duration::from_millis(100);
-const MIN_GAP: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_millis(100);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
-pub(crate) const ANYWHERE: [SocketAddr; 2] = [
+pub(crate) const DEFAULT_ROUTE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
 ];
@@ -92,13 +92,13 @@ impl UnderlayScan {
 
     /// The time of the scan after a notification.
     pub(super) fn next_scan(&self, now: Instant) -> Instant {
-        self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + MIN_GAP))
+        self.last_scan.map_or(now + DEBOUNCE, |last| (now + DEBOUNCE).max(last + MIN_SCAN_INTERVAL))
     }
 
     /// Scans the underlay again. Own addresses may have changed, and so may the sources that the kernel uses.
     pub(super) async fn scan(&mut self, parts: &DriverParts, gossip: &mut Gossip) {
         names::refresh(&mut self.lookups, parts, gossip, Instant::now());
-        self.lookups.point_to_members(parts, gossip, Instant::now());
+        self.lookups.set_member_endpoints(parts, gossip, Instant::now());
         let config = parts.settings.config.load_full();
         let view = parts.gossip_view.view.load_full();
         let source_addresses = source_addresses(&config, &view.members);
@@ -196,7 +196,7 @@ fn source_addresses(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAdd
     if config.role == MembershipMode::Certified {
         // Members that are not known yet come from anywhere.
         towards.extend(known.iter().filter_map(|member| member.endpoint));
-        towards.extend(ANYWHERE);
+        towards.extend(DEFAULT_ROUTE_TARGETS);
     }
     let route = |to: SocketAddr| route_to(to, config.plumbing.mark_socket).ok().map(|route| (to, route.source));
     towards.into_iter().filter_map(route).filter(|(_, source)| !source.is_loopback()).collect()
@@ -212,7 +212,7 @@ pub(crate) fn own_endpoints(config: &Config, earlier: &[SocketAddr], of_node: &[
 /// The configured endpoints, and then as many of the detected ones as there is room for.
 fn combine(mut configured: Vec<SocketAddr>, mut detected: Vec<SocketAddr>) -> Vec<SocketAddr> {
     detected.retain(|address| !configured.contains(address));
-    detected.truncate(MAX_OWN.saturating_sub(configured.len()));
+    detected.truncate(MAX_OWN_ENDPOINTS.saturating_sub(configured.len()));
     configured.extend(detected);
     configured
 }
@@ -231,7 +231,7 @@ fn endpoints_of(
         return Vec::new();
     }
     // The usual route is the default route, or the route to a member if the file lists the members.
-    let is_usual = |to: &SocketAddr| config.role != MembershipMode::Certified || ANYWHERE.contains(to);
+    let is_usual = |to: &SocketAddr| config.role != MembershipMode::Certified || DEFAULT_ROUTE_TARGETS.contains(to);
     let usual: BTreeSet<IpAddr> =
         source_addresses.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
     let is_trusted = |ip: &IpAddr| config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(*ip));
@@ -239,13 +239,13 @@ fn endpoints_of(
     let ranked: BTreeSet<_> = source_addresses.values().chain(found).chain(of_node).map(rank).collect();
     let mut all: Vec<IpAddr> = ranked.into_iter().map(|(.., ip)| ip).collect();
     let of_families = [true, false].map(|ipv4| all.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
-    let is_full = all.len() > MAX_OWN;
+    let is_full = all.len() > MAX_OWN_ENDPOINTS;
     // One address per family comes first. Addresses in use are kept if not all fit.
     all.sort_by_key(|ip| {
         let leads = of_families.contains(&Some(*ip));
         (!leads, !leads && is_full && !source_addresses.values().any(|source| source == ip))
     });
-    all.truncate(MAX_OWN);
+    all.truncate(MAX_OWN_ENDPOINTS);
     all.into_iter().map(|ip| SocketAddr::new(ip, config.overlay.listen_port)).collect()
 }
 
@@ -273,8 +273,9 @@ mod tests {
             let member = |at: usize| SocketAddr::from(([203, 0, 113, at as u8], 51821));
             let mut source_addresses: BTreeMap<SocketAddr, IpAddr> =
                 addresses(towards_members).into_iter().enumerate().map(|(at, source)| (member(at), source)).collect();
-            source_addresses
-                .extend(addresses(self.default).into_iter().map(|ip| (ANYWHERE[usize::from(ip.is_ipv6())], ip)));
+            source_addresses.extend(
+                addresses(self.default).into_iter().map(|ip| (DEFAULT_ROUTE_TARGETS[usize::from(ip.is_ipv6())], ip)),
+            );
             let found = addresses(self.found).into_iter().collect();
             endpoints_of(&config, &source_addresses, &found, &[]).iter().map(SocketAddr::ip).collect()
         }
@@ -316,7 +317,8 @@ mod tests {
     fn address_of_the_node_leads_the_default_route() {
         let (config, [public, private, _]) = (Config::parse("", "empty").unwrap(), FOUND.map(|ip| ip.parse().unwrap()));
         let first = |of_node| {
-            endpoints_of(&config, &[(ANYWHERE[0], public)].into(), &[public, private].into(), of_node)[0].ip()
+            endpoints_of(&config, &[(DEFAULT_ROUTE_TARGETS[0], public)].into(), &[public, private].into(), of_node)[0]
+                .ip()
         };
         assert_eq!([first(&[]), first(std::slice::from_ref(&private))], [public, private]);
     }

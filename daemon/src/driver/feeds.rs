@@ -1,4 +1,5 @@
-//! The watch channels from which the director gets its inputs.
+//! The watch channels from which the director gets its inputs: the local containers, published ports, registered instances,
+//! Kubernetes network policies, the proxies' requirements, and the results of the elections for edge addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,10 +19,10 @@ use crate::kubernetes::local_pods;
 
 pub(super) struct DirectorFeeds {
     /// The threads of the elections write to it.
-    pub(super) outcomes: watch::Sender<ElectionOutcomes>,
-    elections: InputFeed<ElectionOutcomes>,
-    openings: InputFeed<HostBoundary>,
-    names: InputFeed<BTreeMap<String, Vec<IpAddr>>>,
+    pub(super) outcome_sender: watch::Sender<ElectionOutcomes>,
+    election_outcomes: InputFeed<ElectionOutcomes>,
+    host_boundary: InputFeed<HostBoundary>,
+    container_names: InputFeed<BTreeMap<String, Vec<IpAddr>>>,
     labels: InputFeed<Arc<OwnLabels>>,
     attachments: InputFeed<LocalAttachments>,
     edge_rules: InputFeed<Arc<EdgeRules>>,
@@ -33,12 +34,12 @@ pub(super) struct DirectorFeeds {
 
 impl DirectorFeeds {
     pub(super) fn new(parts: &DriverParts) -> Self {
-        let (outcomes, elections) = watch::channel(ElectionOutcomes::new());
+        let (outcome_sender, election_outcomes) = watch::channel(ElectionOutcomes::new());
         Self {
-            outcomes,
-            elections: InputFeed::new(elections),
-            openings: InputFeed::new(parts.plumbing.openings()),
-            names: InputFeed::new(parts.plumbing.names()),
+            outcome_sender,
+            election_outcomes: InputFeed::new(election_outcomes),
+            host_boundary: InputFeed::new(parts.plumbing.openings()),
+            container_names: InputFeed::new(parts.plumbing.names()),
             labels: InputFeed::new(parts.plumbing.labels()),
             attachments: InputFeed::new(parts.plumbing.residents()),
             edge_rules: InputFeed::new(parts.plumbing.edge_rules()),
@@ -52,9 +53,9 @@ impl DirectorFeeds {
     /// Waits until there is something to deliver.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
-            () = self.elections.changed() => {}
-            () = self.openings.changed() => {}
-            () = self.names.changed() => {}
+            () = self.election_outcomes.changed() => {}
+            () = self.host_boundary.changed() => {}
+            () = self.container_names.changed() => {}
             () = self.labels.changed() => {}
             () = self.attachments.changed() => {}
             () = self.edge_rules.changed() => {}
@@ -67,13 +68,13 @@ impl DirectorFeeds {
 
     /// Delivers every value that has changed, so that a request sees whatever happened before it was sent.
     pub(super) fn deliver(&mut self, parts: &DriverParts, feed: impl FnMut(DirectorInput)) {
-        let (registry, learned) = (&parts.service_state.registry, &parts.packet_path.shared.learned);
-        let attachments = self.attachments.take().inspect(|attachments| _ = registry.keep_attached(attachments));
+        let (registry, dns_learned) = (&parts.service_state.registry, &parts.packet_path.shared.learned);
+        let attachments = self.attachments.take().inspect(|attachments| _ = registry.retain_attached(attachments));
         let registered = self.registry.take().map(|_| {
             // A new instance may be at a container's address, and a change that was taken back may have revived one.
             let attachments = self.attachments.0.borrow().clone();
-            registry.keep_attached(&attachments);
-            registry.follow_host(&parts.host_info.addresses, &parts.settings.config.load().node.prefixes);
+            registry.retain_attached(&attachments);
+            registry.update_host_addresses(&parts.host_info.addresses, &parts.settings.config.load().node.prefixes);
             DirectorInput::Registry
         });
         let inputs = [
@@ -86,14 +87,14 @@ impl DirectorFeeds {
             registered,
             self.proxies.take().map(DirectorInput::Proxies),
             self.mesh.take().map(DirectorInput::Mesh),
-            self.elections.take().map(DirectorInput::Elections),
-            self.openings.take().map(DirectorInput::Openings),
-            self.names.take().map(DirectorInput::Names),
-            self.labels.take().inspect(|labels| learned.set_pods(local_pods(labels))).map(DirectorInput::Labels),
+            self.election_outcomes.take().map(DirectorInput::Elections),
+            self.host_boundary.take().map(DirectorInput::Openings),
+            self.container_names.take().map(DirectorInput::Names),
+            self.labels.take().inspect(|labels| dns_learned.set_pods(local_pods(labels))).map(DirectorInput::Labels),
             self.edge_rules.take().map(DirectorInput::EdgeRules),
             self.policies
                 .take()
-                .inspect(|policies| learned.set_policies(&policies.compiled))
+                .inspect(|policies| dns_learned.set_policies(&policies.compiled))
                 .map(DirectorInput::NodePolicies),
         ];
         inputs.into_iter().flatten().for_each(feed);

@@ -10,9 +10,9 @@ use overlay_wire::HostId;
 use crate::health::events::EventLog;
 
 /// The burst of lines of one kind about one member, and the interval after it.
-const SHARE: (u32, Duration) = (20, Duration::from_secs(10));
+const LOG_QUOTA: (u32, Duration) = (20, Duration::from_secs(10));
 /// Stands for the member in lines that are about none.
-const NOBODY: HostId = HostId([0; 16]);
+const NO_MEMBER: HostId = HostId([0; 16]);
 
 /// The budgets of all members, and how many lines were left out, by kind.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ impl GossipLog {
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 let cause =
                     "another machine uses this host's identity; `overlayctl status` there says how to give it its own";
-                (Error, "identity-cloned", NOBODY, cause.to_owned())
+                (Error, "identity-cloned", NO_MEMBER, cause.to_owned())
             }
             GossipEvent::IdentityInUseTwice { host, .. } => {
                 let cause = "two machines use its identity, or its clock and state went back";
@@ -74,24 +74,28 @@ impl GossipLog {
             }
             GossipEvent::ReflexiveAddress { address } => {
                 let cause = format!("members see this host at {address}, which is not its own: there is a NAT between");
-                (Info, "underlay-nat", NOBODY, cause)
+                (Info, "underlay-nat", NO_MEMBER, cause)
             }
             GossipEvent::SharingChanged(SharingMode::OnRequest) => {
                 let cause = "the cluster is large, so members now ask for the labels of the pods that they need";
-                (Info, "label-sharing", NOBODY, cause.to_owned())
+                (Info, "label-sharing", NO_MEMBER, cause.to_owned())
             }
-            GossipEvent::SharingChanged(SharingMode::Records) => {
-                (Info, "label-sharing", NOBODY, "every member gets the labels and names of all pods again".to_owned())
-            }
+            GossipEvent::SharingChanged(SharingMode::Records) => (
+                Info,
+                "label-sharing",
+                NO_MEMBER,
+                "every member gets the labels and names of all pods again".to_owned(),
+            ),
             GossipEvent::SharingChanged(SharingMode::RecordsFor(host)) => {
                 let cause = "its release cannot ask for labels, so every member is told of every pod, which costs much \
                              traffic in a cluster of this size; upgrade it";
                 (Warn, "label-sharing", *host, cause.to_owned())
             }
-            GossipEvent::RoutesChanged => (Info, "routes-changed", NOBODY, "the routes in use changed".to_owned()),
+            GossipEvent::RoutesChanged => (Info, "routes-changed", NO_MEMBER, "the routes in use changed".to_owned()),
             _ => return tracing::debug!(?event, "gossip"),
         };
-        let (shares, left_out) = self.0.entry(kind).or_insert_with(|| (MemberBudgets::new(SHARE.0, SHARE.1), 0));
+        let (shares, left_out) =
+            self.0.entry(kind).or_insert_with(|| (MemberBudgets::new(LOG_QUOTA.0, LOG_QUOTA.1), 0));
         if !shares.take(host, now) {
             *left_out += 1;
             return;
@@ -102,7 +106,7 @@ impl GossipLog {
         let subject = match event {
             GossipEvent::RouteRefused(refused) => Some(refused.claim.prefix.to_string()),
             GossipEvent::Equivocation { .. } => Some(host.to_string()),
-            _ => (host != NOBODY).then(|| name(host)),
+            _ => (host != NO_MEMBER).then(|| name(host)),
         };
         log.record(severity, kind, subject.as_deref(), cause);
     }

@@ -25,9 +25,9 @@ use crate::process::clock::unix_now;
 /// The shortest pause between two saves of what gossip has learned.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 /// Saves for members' addresses that skip that pause. A host that crashes without them has to wait until it is called.
-const ADDRESS_SAVES: Rate = Rate { per_second: 1, burst: 4 };
+const ADDRESS_SAVE_RATE: Rate = Rate { per_second: 1, burst: 4 };
 /// The kinds of records that an issuer reads.
-const FOR_ISSUERS: [RecordKind; 4] =
+const ISSUER_RECORD_KINDS: [RecordKind; 4] =
     [RecordKind::CERTIFICATE, RecordKind::AUTHORITY, RecordKind::ISSUER, RecordKind::REISSUED];
 
 fn decode(records: &[EncodedBytes]) -> impl Iterator<Item = Record> {
@@ -108,7 +108,7 @@ pub(crate) struct MembershipLink {
 impl MembershipLink {
     pub(crate) fn new(work: mpsc::Sender<IssuerWork>, saver: watch::Sender<Option<SavedMembership>>) -> Self {
         let now = Instant::now();
-        let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
+        let address_saves = TokenBucket::full(ADDRESS_SAVE_RATE, now);
         let recovery_changes = saver.borrow().as_ref().map_or(0, |saved| saved.recovery_changes);
         Self {
             work,
@@ -218,7 +218,7 @@ impl MembershipLink {
             }
             GossipEvent::EphemeralRemoved { host } => {
                 events.info("member-removed", Some(&name(host)), "it was short-lived, and an issuer has removed it");
-                cut_flows(*host, parts);
+                end_member_flows(*host, parts);
                 parts.peer_table.retire(*host);
                 self.removed = Some(*host);
                 self.must_save = true;
@@ -285,9 +285,9 @@ impl MembershipLink {
             GossipEvent::RecordChanged { key } => {
                 self.has_unsaved_changes = true;
                 if key.kind == RecordKind::HOST && key.owner != parts.host_info.id && !self.must_save {
-                    self.must_save = self.address_saves.take(ADDRESS_SAVES, 1, Instant::now());
+                    self.must_save = self.address_saves.take(ADDRESS_SAVE_RATE, 1, Instant::now());
                 }
-                if FOR_ISSUERS.contains(&key.kind) {
+                if ISSUER_RECORD_KINDS.contains(&key.kind) {
                     parts.member_state.issuer_updates.send_modify(|_| ());
                 }
             }
@@ -330,13 +330,13 @@ impl MembershipLink {
 }
 
 /// Cuts the flows of a revoked or expired member. Its routes have gone with the rebuild.
-pub(super) fn cut_revoked(event: &GossipEvent, parts: &DriverParts) {
+pub(super) fn end_revoked_flows(event: &GossipEvent, parts: &DriverParts) {
     if let GossipEvent::MemberRevoked { host } | GossipEvent::ExpiredMemberCutOff { host } = event {
-        cut_flows(*host, parts);
+        end_member_flows(*host, parts);
     }
 }
 
-fn cut_flows(host: HostId, parts: &DriverParts) {
+fn end_member_flows(host: HostId, parts: &DriverParts) {
     if let Some(peer) = parts.peer_table.member(host) {
         parts.packet_path.offloader.take_over();
         let cut = parts

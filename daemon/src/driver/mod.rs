@@ -35,7 +35,7 @@ use overlay_services::IndexedCatalogue;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::configured::{announcements, expired_members, foreign_prefixes, own_host, static_members};
-pub(crate) use self::endpoints::{ANYWHERE, own_endpoints, publish_names};
+pub(crate) use self::endpoints::{DEFAULT_ROUTE_TARGETS, own_endpoints, publish_names};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};
 pub(crate) use self::queries::QueryTracker;
@@ -79,13 +79,13 @@ pub(crate) struct Driver {
 #[derive(Default)]
 struct IoState {
     underlay: endpoints::UnderlayScan,
-    sources: sources::SourceSender,
+    source_sender: sources::SourceSender,
     mtus: path_mtus::PathMtus,
     path_probes: path_probes::PathProbes,
-    activity: echoes::IdleDetector,
+    idle_detector: echoes::IdleDetector,
     has_ipsec: bool,
     plumbing: apply::PlumbingQueue,
-    neighbours: Option<ElectionThreads>,
+    election_threads: Option<ElectionThreads>,
     log: gossip_log::GossipLog,
     listeners: AnswerListeners,
     store: definitions::StoreLink,
@@ -147,7 +147,7 @@ impl Driver {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
                     // Gossip's answers come at the same time as the echoes, which do not wake this task.
-                    if self.io.activity.has_nothing_to_check(&self.parts) {
+                    if self.io.idle_detector.has_nothing_to_check(&self.parts) {
                         self.director.skip_path_check();
                     }
                 }
@@ -188,7 +188,7 @@ impl Driver {
         while !self.io.take_over_state.is_muted
             && let Some(transmit) = self.gossip.poll_transmit()
         {
-            self.io.sources.send(&self.channels.sockets, &transmit);
+            self.io.source_sender.send(&self.channels.sockets, &transmit);
         }
     }
 
@@ -211,7 +211,7 @@ impl Driver {
             if begins_period {
                 self.gossip.advance_next_period(towards_tick(TICK, now));
             }
-            relays::order_streams(&self.gossip, &self.parts.gossip_view.streams);
+            relays::request_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
         while let Some(task) = self.director.poll_chore(now) {
             match task {
@@ -231,7 +231,7 @@ impl Driver {
                     // The scan waits for the kernel, and gossip's probes must not wait with it.
                     self.run_iteration();
                     self.gossip.set_unix_time(unix_now(), Instant::now());
-                    self.io.time_floor.follow(&self.gossip, &self.parts.member_state);
+                    self.io.time_floor.update(&self.gossip, &self.parts.member_state);
                     self.io.underlay.scan(&self.parts, &mut self.gossip).await;
                     self.feed_config();
                 }
@@ -247,19 +247,19 @@ impl Driver {
         if std::mem::replace(&mut self.io.has_ipsec, has_ipsec) != has_ipsec {
             self.feed(DirectorInput::Host);
         }
-        if self.io.mtus.have_moved(&self.parts) | self.io.path_probes.advance(&self.parts, Instant::now()) {
+        if self.io.mtus.refresh(&self.parts) | self.io.path_probes.advance(&self.parts, Instant::now()) {
             self.feed(DirectorInput::Paths);
         }
 
-        self.io.activity.is_idle = !sends_plain;
-        if self.io.activity.needs_watching(&self.parts) || !self.director.lost_members().is_empty() {
+        self.io.idle_detector.is_idle = !sends_plain;
+        if self.io.idle_detector.needs_watching(&self.parts) || !self.director.lost_members().is_empty() {
             self.watch_paths();
         }
     }
 
     /// Checks the paths soon, because they are in use or in doubt.
     fn watch_paths(&mut self) {
-        self.io.activity.is_idle = false;
+        self.io.idle_detector.is_idle = false;
         self.director.schedule(TimedTask::CheckPaths, Instant::now() + WATCH_EVERY);
     }
 }

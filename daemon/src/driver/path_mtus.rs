@@ -12,18 +12,18 @@ use crate::driver::DriverParts;
 
 /// Members queried per round, in addition to new ones. Each query takes a socket; the largest cluster is covered
 /// within 2 s.
-const AT_ONCE: usize = 128;
+const QUERIES_PER_ROUND: usize = 128;
 
 /// The kernel's last answers; `None` where there was no route.
 #[derive(Debug, Default)]
 pub(super) struct PathMtus {
     known: BTreeMap<SocketAddr, Option<u16>>,
-    last: Option<SocketAddr>,
+    last_queried: Option<SocketAddr>,
 }
 
 impl PathMtus {
     /// Queries the kernel again, and returns whether any path is new or has a different MTU.
-    pub(super) fn have_moved(&mut self, parts: &DriverParts) -> bool {
+    pub(super) fn refresh(&mut self, parts: &DriverParts) -> bool {
         let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
         let configured = config.members.iter().filter(|it| it.name != config.node.name).filter_map(|it| it.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != MemberAuthority::Static);
@@ -35,23 +35,23 @@ impl PathMtus {
         let members: BTreeSet<SocketAddr> =
             configured.chain(certified.filter_map(|member| member.endpoint)).chain(foreign).collect();
         let mark = config.plumbing.mark_socket;
-        self.ask(&members, |to| route_to(to, mark).ok().map(|route| route.mtu))
+        self.query_batch(&members, |to| route_to(to, mark).ok().map(|route| route.mtu))
     }
 
-    fn ask(&mut self, members: &BTreeSet<SocketAddr>, mtu: impl Fn(SocketAddr) -> Option<u16>) -> bool {
+    fn query_batch(&mut self, members: &BTreeSet<SocketAddr>, mtu: impl Fn(SocketAddr) -> Option<u16>) -> bool {
         self.known.retain(|to, _| members.contains(to));
-        let behind = self.last.map_or(Bound::Unbounded, Bound::Excluded);
+        let behind = self.last_queried.map_or(Bound::Unbounded, Bound::Excluded);
         let batch: Vec<SocketAddr> =
-            members.range((behind, Bound::Unbounded)).chain(members).take(AT_ONCE).copied().collect();
-        self.last = batch.last().copied();
+            members.range((behind, Bound::Unbounded)).chain(members).take(QUERIES_PER_ROUND).copied().collect();
+        self.last_queried = batch.last().copied();
         let new = members.iter().filter(|to| !self.known.contains_key(*to)).copied();
         let asked: BTreeSet<SocketAddr> = new.chain(batch).collect();
-        let mut have_moved = false;
+        let mut refresh = false;
         for to in asked {
             let found = mtu(to);
-            have_moved |= self.known.insert(to, found) != Some(found);
+            refresh |= self.known.insert(to, found) != Some(found);
         }
-        have_moved
+        refresh
     }
 }
 
@@ -70,12 +70,12 @@ mod tests {
             asked.set(asked.get() + 1);
             Some(1500)
         };
-        assert!(mtus.ask(&members, usual), "all are new");
+        assert!(mtus.query_batch(&members, usual), "all are new");
         assert_eq!(asked.take(), 300);
-        assert!(!mtus.ask(&members, usual));
-        assert_eq!(asked.take(), AT_ONCE);
+        assert!(!mtus.query_batch(&members, usual));
+        assert_eq!(asked.take(), QUERIES_PER_ROUND);
         let smaller = |to: SocketAddr| Some(if to == address(7) { 1400 } else { 1500 });
-        assert_eq!((0..3).filter(|_| mtus.ask(&members, smaller)).count(), 1);
-        assert!(!mtus.ask(&BTreeSet::new(), usual));
+        assert_eq!((0..3).filter(|_| mtus.query_batch(&members, smaller)).count(), 1);
+        assert!(!mtus.query_batch(&BTreeSet::new(), usual));
     }
 }

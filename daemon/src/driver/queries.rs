@@ -16,8 +16,8 @@ use crate::net::quota::ClientQuota;
 use crate::process::clock::unix_ms;
 
 /// Concurrent queries from all members, and from one. A query over the limit gets no answer.
-const AT_ONCE: usize = 8;
-const AT_ONCE_OF_ONE: usize = 4;
+const MAX_CONCURRENT: usize = 8;
+const MAX_CONCURRENT_PER_MEMBER: usize = 4;
 /// The queries that are answered: at most 3.2 MB a second, which leaves gossip its time.
 const QUERY_RATE: Rate = Rate { per_second: 200, burst: 200 };
 /// Own queries in flight, at most. Their answers fit the queue of gossip's datagrams.
@@ -42,8 +42,10 @@ pub(crate) struct QueryTracker {
 
 impl QueryTracker {
     pub(crate) fn new(answer: AnswerQuery) -> Self {
-        let (quota, budget) =
-            (ClientQuota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUERY_RATE, Instant::now()));
+        let (quota, budget) = (
+            ClientQuota::new(MAX_CONCURRENT, MAX_CONCURRENT_PER_MEMBER),
+            TokenBucket::full(QUERY_RATE, Instant::now()),
+        );
         // A late answer to the previous run must match nothing.
         Self { pending: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
     }

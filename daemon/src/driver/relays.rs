@@ -1,4 +1,4 @@
-//! Gives gossip the settings for relays, and passes on the streams that it asks for.
+//! Gives gossip the settings for relays, and passes on its requests for streams (WebSockets that carry datagrams where UDP is blocked).
 
 use overlay_config::{Config, HttpProxy};
 use overlay_routing::gossip::{Gossip, RelaySettings};
@@ -23,7 +23,7 @@ pub(super) fn configure(gossip: &mut Gossip, table: &StreamTable, config: &Confi
     table.orders.send_if_modified(|orders| std::mem::replace(&mut orders.proxy, proxy) != orders.proxy);
 }
 
-pub(super) fn order_streams(gossip: &Gossip, table: &StreamTable) {
+pub(super) fn request_streams(gossip: &Gossip, table: &StreamTable) {
     table.orders.send_if_modified(|StreamOrders { targets, .. }| {
         let has_changed = targets != gossip.wanted_streams();
         if has_changed {

@@ -1,4 +1,4 @@
-//! Reports what this host cannot tell all members, and what it has not received from them.
+//! Reports incomplete gossip: entries of this host that do not reach all members, and members' entries that have not arrived here.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

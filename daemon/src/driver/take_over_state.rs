@@ -17,19 +17,19 @@ use overlay_wire::neighbour::MacAddress;
 
 use super::{Driver, DriverParts};
 use crate::changes::saved_driver::{SaveReason, SavedDriver, SavedElection, SavedPeerKind, SavedPeerState};
-use crate::edge::{EdgeTerms, ElectionThreads};
+use crate::edge::{AnnouncedAddresses, ElectionThreads};
 
 /// Elections that begin later than this start afresh, because a standby may have taken over.
-const TERMS_VALID_FOR: Duration = Duration::from_secs(5);
+const ANNOUNCED_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The driver's state in a take-over.
 #[derive(Debug, Default)]
 pub(super) struct TakeOverState {
     /// Whether a predecessor still speaks for this host. Nothing is sent until then, and the elections' orders wait.
     pub(super) is_muted: bool,
-    pub(super) orders: Option<ElectionOrders>,
+    pub(super) pending_orders: Option<ElectionOrders>,
     /// The addresses that the elections begin with, and when they were last known to be announced.
-    terms: Option<(EdgeTerms, Instant)>,
+    terms: Option<(AnnouncedAddresses, Instant)>,
     /// The records that the successor has.
     sent: SentRecords,
     /// Whether the successor has the last state.
@@ -37,8 +37,12 @@ pub(super) struct TakeOverState {
 }
 
 impl TakeOverState {
-    pub(super) fn take_terms(&mut self) -> EdgeTerms {
-        self.terms.take().filter(|(_, at)| at.elapsed() < TERMS_VALID_FOR).map(|(terms, _)| terms).unwrap_or_default()
+    pub(super) fn take_announced(&mut self) -> AnnouncedAddresses {
+        self.terms
+            .take()
+            .filter(|(_, at)| at.elapsed() < ANNOUNCED_VALID_FOR)
+            .map(|(terms, _)| terms)
+            .unwrap_or_default()
     }
 }
 
@@ -58,7 +62,8 @@ impl Driver {
         }
         let (now, snapshot) = (Instant::now(), self.parts.packet_path.shared.snapshot.load());
         let present = snapshot.by_receiver.values().filter_map(|index| snapshot.peer(*index));
-        let since = |address| self.io.neighbours.as_ref().and_then(|it| it.announced_since(address)).unwrap_or(now);
+        let since =
+            |address| self.io.election_threads.as_ref().and_then(|it| it.announced_since(address)).unwrap_or(now);
         let election = |(address, outcome): (&IpAddr, &ElectionOutcome)| {
             (*address, save_election(outcome.clone(), since(*address), now))
         };
@@ -67,7 +72,7 @@ impl Driver {
             peers: present.map(|path| save_peer(&path.peer)).collect(),
             endpoints: self.parts.gossip_view.own_endpoints.load().to_vec(),
             addresses: self.io.underlay.found().clone(),
-            elections: self.feeds.outcomes.borrow().iter().map(election).collect(),
+            elections: self.feeds.outcome_sender.borrow().iter().map(election).collect(),
             gossip: self.gossip.save(&mut self.io.take_over_state.sent, now),
         }
     }
@@ -77,12 +82,12 @@ impl Driver {
         let SavedDriver { gossip, director: _, peers, endpoints: _, addresses, elections } = saved;
         let (now, is_first) = (Instant::now(), !std::mem::replace(&mut self.io.take_over_state.is_muted, true));
         self.parts.peer_table.reserve_receivers(peers.iter().map(|peer| peer.receiver));
-        peers.iter().filter(|_| is_first).for_each(|peer| load_findings(&self.parts, peer));
+        peers.iter().filter(|_| is_first).for_each(|peer| load_probe_findings(&self.parts, peer));
         self.gossip.load(gossip, now);
         self.io.underlay.assume_found(addresses);
-        self.resume_terms(terms(&elections, now));
+        self.resume_announced(terms(&elections, now));
         self.feeds
-            .outcomes
+            .outcome_sender
             .send_replace(elections.into_iter().map(|(address, it)| (address, load_election(it))).collect());
         self.feed_config();
         self.feed(DirectorInput::Host);
@@ -100,15 +105,15 @@ impl Driver {
     }
 
     /// Has the elections begin with these addresses, which this host has announced until a moment ago.
-    pub(crate) fn resume_terms(&mut self, terms: EdgeTerms) {
+    pub(crate) fn resume_announced(&mut self, terms: AnnouncedAddresses) {
         self.io.take_over_state.terms = Some((terms, Instant::now()));
     }
 
     /// Begins to speak for this host.
     pub(super) fn unmute(&mut self) {
         self.io.take_over_state.is_muted = false;
-        if let Some(orders) = self.io.take_over_state.orders.take() {
-            self.order_elections(orders);
+        if let Some(pending_orders) = self.io.take_over_state.pending_orders.take() {
+            self.update_elections(pending_orders);
         }
         self.transmit();
     }
@@ -119,8 +124,8 @@ impl Driver {
     }
 
     /// Ends without telling anybody, because another daemon goes on. Edge addresses are announced until the result is dropped.
-    pub(crate) fn step_aside(mut self) -> Option<ElectionThreads> {
-        self.io.neighbours.take().inspect(ElectionThreads::leave_to_successor)
+    pub(crate) fn stop_silently(mut self) -> Option<ElectionThreads> {
+        self.io.election_threads.take().inspect(ElectionThreads::leave_to_successor)
     }
 }
 
@@ -136,7 +141,7 @@ impl SavedPeerState {
 }
 
 /// The addresses that were being announced.
-pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> EdgeTerms {
+pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> AnnouncedAddresses {
     let term = |(address, election): (&IpAddr, &SavedElection)| match election {
         SavedElection::Announcing { age, rivals, .. } => {
             Some((*address, (now.checked_sub(*age).unwrap_or(now), *rivals)))
@@ -170,7 +175,7 @@ fn save_peer(peer: &Arc<TunnelPeer>) -> SavedPeerState {
     }
 }
 
-fn load_findings(parts: &DriverParts, saved: &SavedPeerState) {
+fn load_probe_findings(parts: &DriverParts, saved: &SavedPeerState) {
     let runs = saved
         .carries_runs
         .map_or(RunDelivery::Untested, |carries| if carries { RunDelivery::Intact } else { RunDelivery::Spoiled });

@@ -25,7 +25,7 @@ pub(crate) fn load(directory: &StateDir) -> u64 {
 
 impl SavedTimeFloor {
     /// Tells the other tasks the time, and saves it in the background if that is due.
-    pub(super) fn follow(&mut self, gossip: &Gossip, member_state: &MembershipState) {
+    pub(super) fn update(&mut self, gossip: &Gossip, member_state: &MembershipState) {
         let floor = gossip.time_floor();
         member_state.time_floor.store(floor, Relaxed);
 

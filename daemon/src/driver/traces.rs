@@ -11,8 +11,8 @@ use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::net::quota::ClientQuota;
 
 /// Concurrent queries from all members, and from one. A member repeats a query that is over the limit.
-const AT_ONCE: usize = 8;
-const AT_ONCE_OF_ONE: usize = 2;
+const MAX_CONCURRENT: usize = 8;
+const MAX_CONCURRENT_PER_MEMBER: usize = 2;
 /// The most trace requests in flight.
 const MAX_PENDING: usize = 64;
 
@@ -28,7 +28,7 @@ pub(crate) type AnswerTrace =
 
 impl TraceTracker {
     pub(crate) fn new(answer: AnswerTrace) -> Self {
-        Self { pending: Vec::new(), quota: ClientQuota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
+        Self { pending: Vec::new(), quota: ClientQuota::new(MAX_CONCURRENT, MAX_CONCURRENT_PER_MEMBER), answer }
     }
 
     /// Asks a member, and replies when its answer arrives.
@@ -88,9 +88,9 @@ mod tests {
         let traces = TraceTracker::new(Box::new(|_, _| Box::pin(std::future::pending()))).quota;
         let host = |at: u8| HostId([at; 16]);
         let mut held: Vec<_> = (0..20).filter_map(|_| traces.take(host(1))).collect();
-        assert_eq!(held.len(), AT_ONCE_OF_ONE);
+        assert_eq!(held.len(), MAX_CONCURRENT_PER_MEMBER);
         held.extend((2..20).filter_map(|at| traces.take(host(at))));
-        assert_eq!(held.len(), AT_ONCE);
+        assert_eq!(held.len(), MAX_CONCURRENT);
         held.clear();
         assert!(traces.take(host(1)).is_some());
     }

@@ -1,8 +1,8 @@
 //! The input and output of edge addresses: the elections on the links, and the file of definitions. The director decides the rest.
 
 mod links;
-mod neighbours;
 mod state;
+mod threads;
 
-pub(crate) use neighbours::{EdgeTerms, ElectionThreads};
 pub(crate) use state::EdgeState;
+pub(crate) use threads::{AnnouncedAddresses, ElectionThreads};

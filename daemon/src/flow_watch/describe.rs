@@ -1,5 +1,5 @@
-//! Describes flows for a recording: what selectors would see of their ends at this moment. For the findings of a shadow policy, only
-//! the flows that its filter refuses are described.
+//! Describes flows for a recording: what selectors would see of their ends at this moment. For the findings of a shadow policy,
+//! which is evaluated but not enforced, only the flows that its filter refuses are described.
 
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
@@ -60,7 +60,7 @@ impl FlowDescriber<'_> {
             let decision = shadow.foresee(tuple, ends, labels, is_expired);
             let leaves_names = || {
                 matches!(
-                    shadow.judge_lookup(&self.links(tuple.src), UNNAMED),
+                    shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED),
                     LookupVerdict::Unconcerned | LookupVerdict::Open
                 )
             };
@@ -94,7 +94,7 @@ impl FlowDescriber<'_> {
         let LookupEvent { client, name, alias, is_for_addresses, .. } = lookup;
         let mut refused_by = None;
         if let Some(shadow) = self.shadow {
-            let addresses = &self.links(*client);
+            let addresses = &self.container_addresses(*client);
             let query = NameQuery { addresses, name, alias: alias.as_deref(), is_of_cluster: false, has_engine: false };
             let QueryVerdict::Refuse(place) = shadow.judge_query(&query) else { return None };
             refused_by = place;
@@ -123,12 +123,12 @@ impl FlowDescriber<'_> {
     }
 
     /// All addresses of one of this host's containers.
-    fn links(&self, address: IpAddr) -> Vec<IpAddr> {
+    fn container_addresses(&self, address: IpAddr) -> Vec<IpAddr> {
         self.naming.shared.learned.addresses_of(self.naming.zone.links_of(&address))
     }
 
     fn source(&self, address: IpAddr) -> Option<RecordedEnd> {
-        let others = self.links(address).into_iter().filter(|other| *other != address);
+        let others = self.container_addresses(address).into_iter().filter(|other| *other != address);
         let mut siblings = Vec::from_iter(others.map(|other| (other, self.naming.zone.network_of(other).to_owned())));
         siblings.sort_by(|one, other| one.1.cmp(&other.1));
         let circumstance = self.tables.policy.is_snat_address(address).then_some(EndAttribute::StandIn);
@@ -208,7 +208,7 @@ impl FlowDescriber<'_> {
     }
 
     /// The tuple that rules see of a flow in the kernel's table, if it runs between this host and one of its containers.
-    pub(super) fn direct(&self, flow: &ports::KernelFlow) -> Option<FlowTuple> {
+    pub(super) fn host_container_tuple(&self, flow: &ports::KernelFlow) -> Option<FlowTuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
         let is_for_daemon =
             self.tables.local.host.contains(&flow.to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&flow.to.port());

@@ -1,4 +1,4 @@
-//! The remembered lines. A flow that comes again moves its line to the end, so a busy client takes one line, not the whole log.
+//! The log behind `flow watch`. A flow that comes again moves its line to the end, so a busy client takes one line, not the whole log.
 //!
 //! A line's number is the time of its last change in microseconds, raised where needed to make it unique. A cursor therefore also
 //! fits the next run of the daemon.
@@ -60,7 +60,7 @@ struct VerdictLines {
     lines: BTreeMap<u64, Box<LineRecord>>,
     numbers: HashMap<(FlowTuple, Arc<str>), u64>,
     /// The number of the last line that was removed for lack of space.
-    forgotten: u64,
+    last_evicted: u64,
 }
 
 #[derive(Debug)]
@@ -123,7 +123,7 @@ impl WatchLog {
         if partition.lines.len() > capacity
             && let Some((number, oldest)) = partition.lines.pop_first()
         {
-            partition.forgotten = number;
+            partition.last_evicted = number;
             if partition.numbers.get(&oldest.key()) == Some(&number) {
                 partition.numbers.remove(&oldest.key());
             }
@@ -173,10 +173,10 @@ impl WatchLog {
     }
 
     /// The time of the last selected line after this number that is no longer remembered.
-    pub(super) fn forgotten_after(&self, after: u64, is_selected: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
+    pub(super) fn evicted_after(&self, after: u64, is_selected: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
         let selected = self.partitions.iter().zip(CAPACITIES).filter(|(_, (verdict, _))| is_selected(*verdict));
         selected
-            .map(|(partition, _)| partition.forgotten)
+            .map(|(partition, _)| partition.last_evicted)
             .max()
             .filter(|number| *number > after)
             .map(|number| number / 1000)
@@ -230,9 +230,9 @@ mod tests {
         (1..=u16::MAX).for_each(|port| log.insert(seen(FlowVerdict::Denied, (1, port), Some(&port.to_string())), 3));
         assert_eq!((log.after(0).len(), log.partitions[1].numbers.len()), (1025, 1024));
         assert!(log.texts.len() < 2200, "{}", log.texts.len());
-        assert!(log.forgotten_after(before, |_| true).is_some());
-        assert_eq!(log.forgotten_after(before, |verdict| verdict == FlowVerdict::Allowed), None);
-        assert_eq!(log.forgotten_after(log.end().after, |_| true), None);
+        assert!(log.evicted_after(before, |_| true).is_some());
+        assert_eq!(log.evicted_after(before, |verdict| verdict == FlowVerdict::Allowed), None);
+        assert_eq!(log.evicted_after(log.end().after, |_| true), None);
     }
 
     #[test]

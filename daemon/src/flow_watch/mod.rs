@@ -126,7 +126,7 @@ impl FlowWatcher {
             gaps.push(format!("some flows up to {} came too fast to be recorded", Timestamp::from_unix_ms(until)));
         }
         let is_selected = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
-        if let Some(until) = log.forgotten_after(cursor.after, is_selected) {
+        if let Some(until) = log.evicted_after(cursor.after, is_selected) {
             gaps.push(format!("lines up to {} are no longer remembered", Timestamp::from_unix_ms(until)));
         }
         let mut page = WatchPage { lines: Vec::new(), cursor: log.end(), gaps };

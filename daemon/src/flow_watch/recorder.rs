@@ -1,4 +1,5 @@
-//! This host's recording of flows, and the findings of the shadow policy, which are a recording of the flows that it would refuse.
+//! This host's recording of flows, and the findings of the shadow policy, which is evaluated but not enforced.
+//! The findings are a recording of the flows that it would refuse.
 //!
 //! Neither exists, and nothing here runs, unless somebody has asked for it.
 
@@ -95,7 +96,7 @@ enum RecordingKind {
 const KINDS: [RecordingKind; 2] = [RecordingKind::AllFlows, RecordingKind::Findings];
 
 impl RecorderState {
-    fn kept(&mut self, kind: RecordingKind) -> &mut SavedRecording {
+    fn recording_mut(&mut self, kind: RecordingKind) -> &mut SavedRecording {
         if kind == RecordingKind::AllFlows { &mut self.recording } else { &mut self.findings }
     }
 }
@@ -130,13 +131,13 @@ impl FlowRecorder {
     /// Returns for each purpose whether its recording still runs.
     fn step(&self, was_running: [bool; 2], is_stopping: bool) -> [bool; 2] {
         let mut state = self.lock();
-        let is_running = KINDS.map(|kind| state.kept(kind).is_running());
+        let is_running = KINDS.map(|kind| state.recording_mut(kind).is_running());
         self.flow_watch.packet_path.is_recording.store(is_running.contains(&true), Relaxed);
         for (kind, (is_running, was_running)) in KINDS.into_iter().zip(is_running.into_iter().zip(was_running)) {
             if is_running || was_running {
                 self.scan(&mut state, kind);
             }
-            state.kept(kind).save(&self.directory, is_stopping || !is_running);
+            state.recording_mut(kind).save(&self.directory, is_stopping || !is_running);
         }
 
         if !is_running.contains(&true) {
@@ -150,7 +151,7 @@ impl FlowRecorder {
     pub(crate) fn handle_flow_events(&self, batches: &[FlowEventBatch], lost: u64, lookups: &[LookupEvent]) {
         let mut state = self.lock();
         for kind in KINDS {
-            if !state.kept(kind).is_running() {
+            if !state.recording_mut(kind).is_running() {
                 continue;
             }
             self.with_describer(&mut state, kind, |recording, describer| {
@@ -176,32 +177,34 @@ impl FlowRecorder {
         let kind = if is_of_shadow { RecordingKind::Findings } else { RecordingKind::AllFlows };
         let wants_latest =
             matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop);
-        if wants_latest && state.kept(kind).is_running() {
+        if wants_latest && state.recording_mut(kind).is_running() {
             self.scan(&mut state, kind);
         }
 
-        let kept = state.kept(kind);
+        let recording_mut = state.recording_mut(kind);
         match action {
             RecordingAction::Start(seconds) => {
-                if !kept.is_running() {
-                    kept.begin(now, None);
+                if !recording_mut.is_running() {
+                    recording_mut.begin(now, None);
                 }
-                kept.set_end(|coverage| now.saturating_add(seconds).min(coverage.since + MAX_SECONDS));
+                recording_mut.set_end(|coverage| now.saturating_add(seconds).min(coverage.since + MAX_SECONDS));
                 self.flow_watch.packet_path.is_recording.store(true, Relaxed);
             }
-            RecordingAction::Stop => kept.set_end(|coverage| coverage.until.min(now)),
-            RecordingAction::Delete => kept.delete(&self.directory)?,
-            RecordingAction::ShadowStatus if kept.is_running() && self.shadow_rules().is_none() => {
+            RecordingAction::Stop => recording_mut.set_end(|coverage| coverage.until.min(now)),
+            RecordingAction::Delete => recording_mut.delete(&self.directory)?,
+            RecordingAction::ShadowStatus if recording_mut.is_running() && self.shadow_rules().is_none() => {
                 return Err("its release cannot read the shadow policy".to_owned());
             }
             RecordingAction::Status | RecordingAction::ShadowStatus => {}
             RecordingAction::Read { ends, flows } | RecordingAction::ShadowRead { ends, flows } => {
-                return Ok(kept.part(ends, flows, max_bytes));
+                return Ok(recording_mut.part(ends, flows, max_bytes));
             }
         }
 
         self.changed.notify_one();
-        Ok(kept.coverage().map(|coverage| RecordingData { coverage: coverage.clone(), ..RecordingData::default() }))
+        Ok(recording_mut
+            .coverage()
+            .map(|coverage| RecordingData { coverage: coverage.clone(), ..RecordingData::default() }))
     }
 
     /// The state of both, for the status page. It blocks.
@@ -269,8 +272,12 @@ impl FlowRecorder {
             let mut direct = HashSet::new();
             for address in &describer.tables.local.host {
                 let visit = |flow: KernelFlow| {
-                    direct
-                        .extend(describer.direct(&flow).filter(|_| flow.has_reply).map(|tuple| (tuple, flow.to.ip())));
+                    direct.extend(
+                        describer
+                            .host_container_tuple(&flow)
+                            .filter(|_| flow.has_reply)
+                            .map(|tuple| (tuple, flow.to.ip())),
+                    );
                     if let Some((described, tuple)) = describer.describe_masked(&flow).filter(|_| flow.has_reply) {
                         record(described, &tuple, RecordedOutcome::Answered);
                     }
@@ -286,15 +293,15 @@ impl FlowRecorder {
                     RecordedOutcome::Answered,
                 );
             }
-            for (described, tuple) in self.needs(describer) {
+            for (described, tuple) in self.configured_flows(describer) {
                 record(described, &tuple, RecordedOutcome::Needed);
             }
         });
-        state.kept(kind).scan_fault = fault;
+        state.recording_mut(kind).scan_fault = fault;
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
-    fn needs(&self, describer: &FlowDescriber<'_>) -> Vec<(DescribeOutcome, FlowTuple)> {
+    fn configured_flows(&self, describer: &FlowDescriber<'_>) -> Vec<(DescribeOutcome, FlowTuple)> {
         let (tables, containers) = (describer.tables, || describer.own_labels.known.keys().copied());
         let mut tuples = Vec::new();
         for target in self.service_state.registry.checks().iter().filter_map(|check| target_of(&check.spec.probe)) {
@@ -409,10 +416,10 @@ fn target_of(probe: &CheckProbe) -> Option<SocketAddr> {
 }
 
 fn problem(state: &RecorderState) -> Option<Problem> {
-    let cause = |kept: &SavedRecording| {
-        let full_since = kept.coverage().and_then(|it| it.full_since).filter(|_| kept.is_running());
+    let cause = |recording_mut: &SavedRecording| {
+        let full_since = recording_mut.coverage().and_then(|it| it.full_since).filter(|_| recording_mut.is_running());
         let full = full_since.map(|since| format!("it has been full since {}", Timestamp::from_unix_ms(since * 1000)));
-        kept.scan_fault.clone().or_else(|| kept.file_fault.clone()).or(full)
+        recording_mut.scan_fault.clone().or_else(|| recording_mut.file_fault.clone()).or(full)
     };
     let problem = |what: &str, why, next: &str| Problem {
         code: ProblemCode::RecordingIncomplete.into(),

@@ -20,7 +20,7 @@ const SAVE_COUNTS_EVERY: Duration = Duration::from_secs(600);
 /// The pause after a save is this many times as long as the save.
 const PAUSE_FACTOR: u32 = 50;
 /// The flow table still has the connections of a shorter gap, in seconds.
-const HARMLESS_GAP: u64 = 10;
+const HARMLESS_GAP_SECS: u64 = 10;
 const MAX_GAPS: usize = 32;
 /// The most JSON of one flow, in bytes: with its addresses and rule, and without.
 const FLOW_BYTES: usize = 280;
@@ -125,7 +125,7 @@ fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box
 
     let written = std::fs::metadata(directory.file(file))?.modified()?.duration_since(UNIX_EPOCH)?;
     let (gaps, gap) = (&mut recorded.coverage.gaps, (written.as_secs(), unix_now().min(recorded.coverage.until)));
-    if gap.0 + HARMLESS_GAP < gap.1 {
+    if gap.0 + HARMLESS_GAP_SECS < gap.1 {
         let start = if gaps.len() < MAX_GAPS { gap.0 } else { gaps.pop().map_or(gap.0, |last| last.0) };
         gaps.push((start, gap.1));
     }

@@ -21,7 +21,7 @@ use crate::control_socket::access::{AccessControl, AccessLevel};
 use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
 
 /// The kernel's `TCP_ESTABLISHED`.
-const OPEN: u8 = 1;
+const TCP_ESTABLISHED: u8 = 1;
 /// The same state in `/proc/net/tcp`.
 const ESTABLISHED: &str = "01";
 /// Paths that accept writes over loopback. The policy test only reads, but has a body.
@@ -58,23 +58,23 @@ pub(super) enum WriteScope {
 pub(super) struct HostUser {
     /// The connection, if it came over loopback.
     loopback: Option<LoopbackConnection>,
-    is_by_file: bool,
+    is_on_socket_file: bool,
     scope: WriteScope,
     /// Looked up on first use. A connection never changes its user.
     right: OnceLock<AccessLevel>,
 }
 
 impl HostUser {
-    pub(super) fn over(loopback: LoopbackConnection, scope: WriteScope) -> Self {
-        Self { loopback: Some(loopback), is_by_file: false, scope, right: OnceLock::new() }
+    pub(super) fn over_loopback(loopback: LoopbackConnection, scope: WriteScope) -> Self {
+        Self { loopback: Some(loopback), is_on_socket_file: false, scope, right: OnceLock::new() }
     }
 
     pub(super) fn with(right: AccessLevel) -> Self {
-        Self { loopback: None, is_by_file: false, scope: WriteScope::All, right: right.into() }
+        Self { loopback: None, is_on_socket_file: false, scope: WriteScope::All, right: right.into() }
     }
 
     pub(super) fn by_file(right: AccessLevel) -> Self {
-        Self { is_by_file: true, ..Self::with(right) }
+        Self { is_on_socket_file: true, ..Self::with(right) }
     }
 
     fn right(&self) -> AccessLevel {
@@ -102,7 +102,7 @@ impl LoopbackConnection {
     /// Looks up the owner of a new connection.
     pub(super) fn new(stream: &impl AsFd, client: SocketAddr, server: SocketAddr) -> io::Result<Self> {
         let cookie = socket2::SockRef::from(stream).cookie()?;
-        let user = is_answered(server).then(|| tcp_socket(client, server, None).and_then(user_by)).flatten();
+        let user = is_answered(server).then(|| tcp_socket(client, server, None).and_then(socket_owner)).flatten();
         Ok(Self { client, server, cookie, user })
     }
 
@@ -116,9 +116,9 @@ impl LoopbackConnection {
         if !is_answered(self.server) {
             return user_of(self.client, self.server);
         }
-        let user = tcp_socket(self.client, self.server, None).and_then(user_by)?;
+        let user = tcp_socket(self.client, self.server, None).and_then(socket_owner)?;
         let own = tcp_socket(self.server, self.client, Some(self.cookie))?;
-        (own.state == OPEN).then_some(user)
+        (own.state == TCP_ESTABLISHED).then_some(user)
     }
 }
 
@@ -131,8 +131,8 @@ fn is_answered(server: SocketAddr) -> bool {
 }
 
 /// The owner of an open socket. For a closed one the kernel reports 0, which must not be taken for root.
-fn user_by(socket: TcpSocket) -> Option<u32> {
-    (socket.state == OPEN && socket.inode != 0).then_some(socket.user)
+fn socket_owner(socket: TcpSocket) -> Option<u32> {
+    (socket.state == TCP_ESTABLISHED && socket.inode != 0).then_some(socket.user)
 }
 
 impl<S: Sync> FromRequestParts<S> for RequestClient {
@@ -156,11 +156,11 @@ pub(super) fn container(request: &Request) -> Option<IpAddr> {
 }
 
 /// Whether a request came by the socket file.
-pub(super) fn is_by_file(request: &Request) -> bool {
+pub(super) fn is_on_socket_file(request: &Request) -> bool {
     request
         .extensions()
         .get::<Arc<ApiClient>>()
-        .is_some_and(|client| matches!(&**client, ApiClient::User(user) if user.is_by_file))
+        .is_some_and(|client| matches!(&**client, ApiClient::User(user) if user.is_on_socket_file))
 }
 
 /// Whether the client's user could read the cluster's definitions at the control socket.
@@ -172,10 +172,10 @@ pub(super) fn may_read_definitions(request: &Request) -> bool {
 }
 
 /// Checks that the client may make this request.
-pub(super) fn may_ask(request: &Request) -> Result<(), HttpError> {
+pub(super) fn check_request(request: &Request) -> Result<(), HttpError> {
     match request.extensions().get::<Arc<ApiClient>>().map(|client| &**client) {
         Some(ApiClient::User(user))
-            if user.is_by_file && matches!(user.right(), AccessLevel::Proxy | AccessLevel::Mesh) =>
+            if user.is_on_socket_file && matches!(user.right(), AccessLevel::Proxy | AccessLevel::Mesh) =>
         {
             Err(HttpError::new(StatusCode::FORBIDDEN, "the proxy's user may only watch its tables and report"))
         }
@@ -222,7 +222,7 @@ fn may_change_over_loopback(path: &str) -> Result<(), HttpError> {
 fn user_of(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     let lists = [("/proc/thread-self/net/tcp", false), ("/proc/thread-self/net/tcp6", true)];
     lists.into_iter().filter(|(_, wide)| *wide || client.is_ipv4()).find_map(|(path, wide)| {
-        let ends = format!(" {} {} ", listed(client, wide), listed(server, wide));
+        let ends = format!(" {} {} ", proc_net_address(client, wide), proc_net_address(server, wide));
         let lines = BufReader::new(File::open(path).ok()?).lines().map_while(Result::ok);
         lines.filter(|line| line.contains(&ends)).find_map(|line| user_in(&line))
     })
@@ -236,7 +236,7 @@ fn user_in(line: &str) -> Option<u32> {
 }
 
 /// Formats an address as `/proc/net/tcp` does, or `tcp6` if `wide`: native-endian 32-bit words in hexadecimal.
-fn listed(address: SocketAddr, wide: bool) -> String {
+fn proc_net_address(address: SocketAddr, wide: bool) -> String {
     let bytes = match address.ip() {
         IpAddr::V4(ip) if wide => ip.to_ipv6_mapped().octets().to_vec(),
         IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn closed_sockets_are_not_of_root() {
-        let socket = |state, inode| user_by(TcpSocket { state, user: 0, inode });
+        let socket = |state, inode| socket_owner(TcpSocket { state, user: 0, inode });
         assert_eq!((socket(1, 4711), socket(1, 0), socket(5, 4711)), (Some(0), None, None));
         let line = |state: &str, inode: &str| {
             format!(

@@ -13,7 +13,7 @@ use crate::changes::director_handle::DirectorRequest;
 use crate::discovery::services::{OwningEndpoint, RegistrationSource, RegistryActor, UnnamedChecks};
 
 /// Paths that containers may read: the services, but not the host's status, flows or events.
-const OPEN: [&str; 10] = [
+const READABLE: [&str; 10] = [
     "/v1/agent/",
     "/v1/catalog/",
     "/v1/health/",
@@ -25,8 +25,8 @@ const OPEN: [&str; 10] = [
     "/eureka/",
     "/healthz",
 ];
-/// Exceptions to [`OPEN`].
-const CLOSED: [&str; 2] = ["/v1/agent/metrics", "/v1/agent/maintenance"];
+/// Exceptions to [`READABLE`].
+const UNREADABLE: [&str; 2] = ["/v1/agent/metrics", "/v1/agent/maintenance"];
 /// Paths that containers may write.
 const WRITABLE: [&str; 3] = ["/v1/agent/service/", "/v1/agent/check/", "/eureka/"];
 
@@ -39,7 +39,7 @@ fn forbidden(why: &str) -> HttpError {
 }
 
 pub(super) fn may_read(path: &str) -> Result<(), HttpError> {
-    if is_below(path, &OPEN) && !is_below(path, &CLOSED) {
+    if is_below(path, &READABLE) && !is_below(path, &UNREADABLE) {
         return Ok(());
     }
     Err(forbidden("this is open only to users of the host"))
@@ -104,7 +104,7 @@ impl HttpState {
             registration.checks.iter().try_for_each(|check| by.check_target(check))?;
             attachment = Some(self.attachment_at(own).await?);
             // It may have had another address before it was restarted.
-            self.end_left();
+            self.remove_orphaned_instances();
         }
         self.parts.service_requests.may_register(&registration)?;
         let register = self.parts.service_requests.in_registry(move |registry| match attachment {
@@ -114,7 +114,7 @@ impl HttpState {
         register.await?;
         if by.container().is_some() {
             // The container may have gone meanwhile, and nothing else would remove the instance.
-            self.end_left();
+            self.remove_orphaned_instances();
         }
         Ok(self.parts.director.call(DirectorRequest::Services).await?)
     }
@@ -129,10 +129,10 @@ impl HttpState {
     }
 
     /// Removes the instances of containers that are gone.
-    fn end_left(&self) {
+    fn remove_orphaned_instances(&self) {
         let parts = &self.parts;
         let attachments = parts.plumbing.residents().borrow().clone();
-        parts.service_state.registry.keep_attached(&attachments);
+        parts.service_state.registry.retain_attached(&attachments);
     }
 }
 

@@ -50,7 +50,11 @@ impl HttpListener {
                 let (stream, peer) = listener.accept().await?;
                 let loopback = LoopbackConnection::new(&stream, peer, stream.local_addr()?)?;
                 if let Ok(slot) = user_slot(users, loopback.user()) {
-                    return Ok((ClientStream::Tcp(stream), ApiClient::User(HostUser::over(loopback, *scope)), slot));
+                    return Ok((
+                        ClientStream::Tcp(stream),
+                        ApiClient::User(HostUser::over_loopback(loopback, *scope)),
+                        slot,
+                    ));
                 }
             },
             Self::File { listener, access, users, .. } => loop {
@@ -127,8 +131,8 @@ mod tests {
 
     #[test]
     fn few_containers_leave_most_places_to_the_others() {
-        let limits = ListenerLimits { connections: 4352, ..ListenerLimits::few() };
-        let containers = per_client(limits.of_one());
+        let limits = ListenerLimits { connections: 4352, ..ListenerLimits::reduced() };
+        let containers = per_client(limits.per_container());
         let all_of = |last: u8| {
             (0..limits.connections)
                 .filter_map(|_| containers.take(QuotaKey::Container([10, 42, 1, last].into())))
@@ -141,7 +145,7 @@ mod tests {
 
     #[test]
     fn user_has_a_share_and_root_all() {
-        let users = per_client(ListenerLimits { connections: 8, ..ListenerLimits::few() }.of_user());
+        let users = per_client(ListenerLimits { connections: 8, ..ListenerLimits::reduced() }.per_user());
         let held: Vec<Option<ClientSlot>> = (0..100).filter_map(|_| user_slot(&users, Some(1000)).ok()).collect();
         assert_eq!(held.len(), 2);
         assert!(user_slot(&users, Some(1001)).is_ok_and(|slot| slot.is_some()));

@@ -252,15 +252,17 @@ impl ApiSockets {
     }
 
     fn listeners(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<HttpListener>> {
-        let containers = per_client(ListenerLimits::few().of_one());
-        let users = per_client(ListenerLimits::default().of_user());
+        let containers = per_client(ListenerLimits::reduced().per_container());
+        let users = per_client(ListenerLimits::default().per_user());
         let is_open = parts.settings.config.load().services.changes_over_loopback;
         let scope = if is_open { caller::WriteScope::All } else { caller::WriteScope::Registration };
         let mut all = vec![HttpListener::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
         if let Some(listener) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
-            let (access, users) =
-                (AccessControl::new(overlay_forwarder::device::own_uid()), per_client(ListenerLimits::few().of_user()));
+            let (access, users) = (
+                AccessControl::new(overlay_forwarder::device::own_uid()),
+                per_client(ListenerLimits::reduced().per_user()),
+            );
             all.push(HttpListener::File { listener, access, users });
         }
         for listener in self.overlay {
@@ -296,7 +298,7 @@ async fn serve(
         let limits = if matches!(http_listener, HttpListener::Loopback(..)) {
             ListenerLimits::default()
         } else {
-            ListenerLimits::few()
+            ListenerLimits::reduced()
         };
         let server = server::HttpServer { http_listener, limits, metrics: Arc::clone(&parts.http_metrics) };
         running.spawn(server.run(router, shutdown.clone()));

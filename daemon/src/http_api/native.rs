@@ -31,9 +31,9 @@ use crate::discovery::services::UnnamedChecks;
 /// Placeholder credentials for requests that come over HTTP.
 const CALLER: PeerCredentials = PeerCredentials { uid: u32::MAX, gid: u32::MAX, pid: None };
 /// The default limit of a flow listing.
-const USUAL_FLOWS: u32 = 500;
+const DEFAULT_FLOW_LIMIT: u32 = 500;
 /// Keep-alive interval of an event stream.
-const SIGN_EVERY: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) type NativeResult = Result<Response, NativeError>;
 
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/instances", get(instances).put(register))
         .route("/v1/overlay/instances/{id}", get(instance).delete(deregister))
         .route("/v1/overlay/instances/{id}/drain", put(drain))
-        .route("/v1/overlay/instances/{id}/weight", put(weigh))
+        .route("/v1/overlay/instances/{id}/weight", put(set_weight))
 }
 
 impl HttpState {
@@ -138,7 +138,7 @@ async fn flows(State(http): State<Arc<HttpState>>, pairs: QueryParams) -> Native
         port: value(&pairs, "port")?,
         peer: value(&pairs, "peer")?,
     };
-    let limit = value(&pairs, "limit")?.unwrap_or(USUAL_FLOWS);
+    let limit = value(&pairs, "limit")?.unwrap_or(DEFAULT_FLOW_LIMIT);
     match http.ask(Request::FlowList { selector, limit }).await? {
         ControlResponse::Flows { flows, more } => Ok(answer(StatusCode::OK, &json!({ "flows": flows, "more": more }))),
         _ => Err(unexpected().into()),
@@ -238,7 +238,7 @@ struct WeightBody {
     weight: u16,
 }
 
-async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> NativeResult {
+async fn set_weight(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> NativeResult {
     let WeightBody { weight } = read(&body)?;
     http.change(ServiceRequest::Weight { id, weight }).await
 }
@@ -257,7 +257,11 @@ async fn events(State(http): State<Arc<HttpState>>) -> NativeResult {
     let next = async |mut stream: EventStream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,
-            None => match stream.http.unless_shut_down(tokio::time::timeout(SIGN_EVERY, stream.events.recv())).await? {
+            None => match stream
+                .http
+                .unless_shut_down(tokio::time::timeout(KEEP_ALIVE_INTERVAL, stream.events.recv()))
+                .await?
+            {
                 Ok(Ok(event)) => event_bytes(&event),
                 Ok(Err(RecvError::Lagged(count))) => format!("event: lost\ndata: {{\"count\":{count}}}\n\n").into(),
                 Ok(Err(RecvError::Closed)) => return None,

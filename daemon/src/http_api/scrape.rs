@@ -22,7 +22,7 @@ use super::response_cache::ResponseKey;
 use crate::health::metrics::{CONTENT_TYPE, MetricsSource as _};
 
 /// The content type of the Prometheus text format.
-const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
@@ -53,11 +53,11 @@ async fn serve_metrics(State(http): State<Arc<HttpState>>, headers: HeaderMap) -
     if accepted.contains("application/openmetrics-text") {
         return ([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response();
     }
-    ([(header::CONTENT_TYPE, OLDER_CONTENT_TYPE)], older(&page)).into_response()
+    ([(header::CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], to_prometheus_text(&page)).into_response()
 }
 
 /// Converts OpenMetrics to the Prometheus text format, in which a counter's metadata has the `_total` suffix too.
-fn older(page: &str) -> String {
+fn to_prometheus_text(page: &str) -> String {
     let counters: BTreeSet<&str> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
     let mut text = String::with_capacity(page.len());
@@ -97,6 +97,6 @@ mod tests {
                     overlay_a_bytes_total 1.0\n# HELP overlay_b More.\n# TYPE overlay_b gauge\noverlay_b 2.0\n# EOF\n";
         let expected = "# HELP overlay_a_bytes_total Some.\n# TYPE overlay_a_bytes_total counter\noverlay_a_bytes_total 1.0\n\
                         # HELP overlay_b More.\n# TYPE overlay_b gauge\noverlay_b 2.0\n";
-        assert_eq!(older(page), expected);
+        assert_eq!(to_prometheus_text(page), expected);
     }
 }

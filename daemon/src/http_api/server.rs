@@ -22,7 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::caller::{ApiClient, container, is_by_file, may_ask};
+use super::caller::{ApiClient, check_request, container, is_on_socket_file};
 use super::listener::{self, ClientSlot, ClientStream, HttpListener};
 use super::memory::{MemoryBudget, MemoryShare, SMALL_BYTES};
 use super::refusal::HttpError;
@@ -39,7 +39,7 @@ const MAX_FIELDS: usize = 64;
 /// How long a body may take to arrive.
 const BODY_WITHIN: Duration = Duration::from_secs(10);
 /// Connections allowed in addition to the blocking queries.
-const SPARE: usize = 1024;
+const SPARE_CONNECTIONS: usize = 1024;
 /// At a gentle halt: how long a connection may take to send one more request, and how long the requests under way may take.
 const LAST_REQUEST_WITHIN: Duration = Duration::from_millis(250);
 const FINISHED_WITHIN: Duration = BODY_WITHIN;
@@ -60,24 +60,24 @@ pub(super) struct ListenerLimits {
 impl ListenerLimits {
     /// The limits for the socket file and for the overlay address of each family. Together, these three use at most half of the
     /// descriptors that loopback leaves.
-    pub(super) fn few() -> Self {
-        Self::few_within(files())
+    pub(super) fn reduced() -> Self {
+        Self::reduced_within(files())
     }
 
-    /// [`Self::few`] for a process that may have this many descriptors.
-    pub(super) fn few_within(files: usize) -> Self {
+    /// [`Self::reduced`] for a process that may have this many descriptors.
+    pub(super) fn reduced_within(files: usize) -> Self {
         let usual = Self::within(files);
         let left = files - usual.connections;
         Self { connections: (usual.connections / 4).min(left / 6).max(1), ..usual }
     }
 
     /// Connections of one user other than root.
-    pub(super) fn of_user(self) -> usize {
+    pub(super) fn per_user(self) -> usize {
         (self.connections / 4).max(1)
     }
 
     /// Connections of one container. Some programs hold one for each service that they watch, and all need a few.
-    pub(super) fn of_one(self) -> usize {
+    pub(super) fn per_container(self) -> usize {
         (self.connections / 8).max(8)
     }
 
@@ -85,7 +85,7 @@ impl ListenerLimits {
     pub(super) fn within(files: usize) -> Self {
         Self {
             // The rest of the daemon needs descriptors too.
-            connections: (MAX_WAITING + SPARE).min(files - files / 8),
+            connections: (MAX_WAITING + SPARE_CONNECTIONS).min(files - files / 8),
             head: Duration::from_secs(75),
             answer: Duration::from_secs(30),
         }
@@ -235,15 +235,15 @@ fn check(local: IpAddr, request: &Request) -> Result<(), HttpError> {
             let message = "this is another host: ask by its address or as localhost";
             return Err(HttpError::new(StatusCode::FORBIDDEN, message));
         }
-        RequestedHost::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
+        RequestedHost::Unclear if is_on_socket_file(request) && names_a_file(request.headers()) => {}
         RequestedHost::Unclear => {
             return Err(HttpError::new(StatusCode::BAD_REQUEST, "a request must name exactly one host"));
         }
     }
-    if !container_access::is_read(request.method()) && is_of_a_page(request.headers()) {
+    if !container_access::is_read(request.method()) && is_cross_origin(request.headers()) {
         return Err(HttpError::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));
     }
-    may_ask(request)
+    check_request(request)
 }
 
 /// Whether a request names no host, or a path, as programs in Go do when they ask at a socket file. No browser does either.
@@ -254,14 +254,14 @@ fn names_a_file(headers: &HeaderMap) -> bool {
 }
 
 /// Whether this is a cross-origin request. Browsers send some of those without a preflight.
-fn is_of_a_page(headers: &HeaderMap) -> bool {
+fn is_cross_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value: &header::HeaderValue| value.to_str().ok());
     let own = text(header::HOST).map(|host| format!("http://{host}"));
     headers.contains_key(header::ORIGIN) && text(header::ORIGIN) != own.as_deref()
 }
 
 /// Whether a browser may have sent the request. Pages cannot change these headers without a preflight.
-pub(super) fn is_of_a_browser(headers: &HeaderMap) -> bool {
+pub(super) fn may_be_from_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT).map_or(&b""[..], |agent| agent.as_bytes());
     let names = ["sec-fetch-site", "sec-fetch-mode", "origin", "referer"];
     agent.starts_with(b"Mozilla/") || names.iter().any(|name| headers.contains_key(*name))

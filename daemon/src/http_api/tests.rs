@@ -273,7 +273,7 @@ fn default_timeouts_are_those_of_the_manual() {
 #[test]
 fn connections_are_those_of_the_manual_with_43_520_files_and_fewer_below() {
     let connections =
-        |files| [ListenerLimits::within(files), ListenerLimits::few_within(files)].map(|limits| limits.connections);
+        |files| [ListenerLimits::within(files), ListenerLimits::reduced_within(files)].map(|limits| limits.connections);
     assert_eq!([1 << 20, 43_520, 43_519].map(connections), [[17_408, 4352], [17_408, 4352], [17_408, 4351]]);
 }
 

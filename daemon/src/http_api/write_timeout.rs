@@ -13,20 +13,20 @@ use tokio::time::Sleep;
 #[derive(Debug)]
 pub(super) struct WriteTimeout<S> {
     stream: S,
-    within: Duration,
+    timeout: Duration,
     /// The timer, started when a write first blocks.
-    end: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> WriteTimeout<S> {
-    pub(super) fn new(stream: S, within: Duration) -> Self {
-        Self { stream, within, end: None }
+    pub(super) fn new(stream: S, timeout: Duration) -> Self {
+        Self { stream, timeout, timer: None }
     }
 
     fn in_time(&mut self, context: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if written.is_pending() {
-            let end = self.end.get_or_insert_with(|| Box::pin(tokio::time::sleep(self.within)));
-            if end.as_mut().poll(context).is_ready() {
+            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(self.timeout)));
+            if timer.as_mut().poll(context).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }
@@ -64,7 +64,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     /// `hyper` calls it when it has nothing left to write.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let own = self.get_mut();
-        own.end = None;
+        own.timer = None;
         Pin::new(&mut own.stream).poll_flush(context)
     }
 

@@ -23,7 +23,7 @@ use crate::state::packet_path::PacketPath;
 /// The longest time between two steps.
 const TICK: Duration = Duration::from_secs(1);
 /// The most waits for unknown pods before the history is read.
-const POD_WAITS: usize = 4;
+const MAX_POD_WAITS: usize = 4;
 const POD_WAIT: Duration = Duration::from_millis(200);
 /// The kind of the events.
 const AUDIT_EVENT: &str = "network-policy-audit";
@@ -88,18 +88,18 @@ impl HistoryTask {
     }
 
     /// Copies the history, with the flows up to this call. Returns `None` if this host has no pod policies.
-    pub(crate) async fn recall(&self) -> Option<HistorySnapshot> {
+    pub(crate) async fn snapshot(&self) -> Option<HistorySnapshot> {
         sleep(2 * FLOW_EVENT_DELAY).await;
         let mut awaits_pods = self.step(ScanMode::Now).await;
-        for _ in 0..POD_WAITS {
+        for _ in 0..MAX_POD_WAITS {
             if awaits_pods {
                 sleep(POD_WAIT).await;
                 awaits_pods = self.step(ScanMode::WhenDue).await;
             }
         }
         let history = Arc::clone(&self.history);
-        let recall = move || history.observer.lock().as_ref().map(|observer| observer.recall(Instant::now()));
-        spawn_blocking(recall).await.ok().flatten()
+        let snapshot = move || history.observer.lock().as_ref().map(|observer| observer.recall(Instant::now()));
+        spawn_blocking(snapshot).await.ok().flatten()
     }
 
     /// Returns whether pods are still awaited.

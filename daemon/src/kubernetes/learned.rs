@@ -84,15 +84,15 @@ impl LearnedTask {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let table = &self.packet_path.shared.learned;
         let upkeep = async {
-            tokio::join!(self.keep_time(table), self.keep_swept());
+            tokio::join!(self.run_timers(table), self.sweep_periodically());
         };
         tokio::select! {
             () = upkeep => {}
-            () = self.keep_saved(table, &mut stop) => {}
+            () = self.save_periodically(table, &mut stop) => {}
         }
     }
 
-    async fn keep_time(&self, table: &Arc<LearnedTable>) {
+    async fn run_timers(&self, table: &Arc<LearnedTable>) {
         let mut renewals = JoinSet::new();
         loop {
             table.handle_timeout(Instant::now());
@@ -114,7 +114,7 @@ impl LearnedTask {
         }
     }
 
-    async fn keep_swept(&self) {
+    async fn sweep_periodically(&self) {
         loop {
             let path = Arc::clone(&self.packet_path);
             let _ =
@@ -124,7 +124,7 @@ impl LearnedTask {
     }
 
     /// Returns only between two saves.
-    async fn keep_saved(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
+    async fn save_periodically(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
         let (mut saved, mut saved_at) = (LearnedStats::default(), Instant::now());
         let (mut pause, mut has_failed, mut is_first) = (TICK, false, true);
         loop {

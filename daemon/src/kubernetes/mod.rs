@@ -13,6 +13,6 @@ mod task;
 pub(crate) use file::{RestoredTables, TableFile};
 pub(crate) use history::{FlowHistory, HistoryTask};
 pub(crate) use learned::{LearnedFile, LearnedTask, SavedPod, local_pods, trusted_dns};
-pub(crate) use policy_problems::{blanket_rule, pod_problems};
+pub(crate) use policy_problems::{allow_all_problem, pod_problems};
 pub(crate) use state::KubernetesState;
 pub(crate) use task::KubernetesTask;

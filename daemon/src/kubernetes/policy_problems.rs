@@ -17,13 +17,13 @@ const MAX_NAMED: usize = 4;
 /// Reports the pods of this node whose labels are missing or too large.
 pub(crate) fn pod_problems(pod_stats: &PodStats, now: Instant) -> Vec<Problem> {
     let late = pod_stats.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= LABEL_GRACE);
-    let missing = listed(late.map(|(name, _)| name)).map(|pods| Problem {
+    let missing = abbreviated_list(late.map(|(name, _)| name)).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("pods are cut off, because their network policies are not known: {pods}"),
         why: "the agent has not sent these pods or their namespaces; it cannot reach the API server, or they were deleted".to_owned(),
         next: "see whether `kubectl get pods -A` has them; if so, read `kubectl -n overlay-system logs POD -c agent`".to_owned(),
     });
-    let too_large = listed(pod_stats.too_large.iter()).map(|pods| Problem {
+    let too_large = abbreviated_list(pod_stats.too_large.iter()).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("other nodes drop the flows of these pods wherever a network policy needs their labels: {pods}"),
         why: "each has more labels and named ports than one node tells another: 200 together, in at most 16 KiB"
@@ -34,7 +34,7 @@ pub(crate) fn pod_problems(pod_stats: &PodStats, now: Instant) -> Vec<Problem> {
 }
 
 /// Reports the first rule that allows all ports between all pods. Rules are asked before network policies, which then never decide.
-pub(crate) fn blanket_rule(rules: &[FilterRule], pool: &[Prefix]) -> Option<Problem> {
+pub(crate) fn allow_all_problem(rules: &[FilterRule], pool: &[Prefix]) -> Option<Problem> {
     let has_all_pods = |end: &Selector| match end {
         Selector::Any => true,
         Selector::Prefix(prefix) => pool.iter().any(|pool| prefix.covers(pool)),
@@ -59,7 +59,7 @@ pub(crate) fn blanket_rule(rules: &[FilterRule], pool: &[Prefix]) -> Option<Prob
     })
 }
 
-fn listed<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<String> {
+fn abbreviated_list<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<String> {
     let named: Vec<&str> = names.by_ref().take(MAX_NAMED).map(String::as_str).collect();
     match names.count() {
         _ if named.is_empty() => None,
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn only_a_rule_that_opens_everything_between_pods_is_reported() {
         let problem = |text: &str| {
-            blanket_rule(&text.parse::<PolicySet>().unwrap().rules, &["10.42.0.0/16".parse().unwrap()])
+            allow_all_problem(&text.parse::<PolicySet>().unwrap().rules, &["10.42.0.0/16".parse().unwrap()])
                 .map(|it| it.what)
         };
         assert!(problem("deny udp from any to any\nallow any from any to any").unwrap().contains("rule 2"));

@@ -31,7 +31,7 @@ pub(crate) struct KubernetesState {
     /// The compiled network policies. They lag the tables by the compile time.
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
-    compiling: tokio::sync::Mutex<()>,
+    compile_lock: tokio::sync::Mutex<()>,
     /// Held while the tables are saved, for the same reason.
     saving: Mutex<()>,
     /// The policies of the save that began last. They can be newer than those in effect.
@@ -60,7 +60,7 @@ impl KubernetesState {
         let policies = NodePolicies { is_current: is_policy_off, is_upgrade, ..NodePolicies::default() };
         Self {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
-            compiling: tokio::sync::Mutex::new(()),
+            compile_lock: tokio::sync::Mutex::new(()),
             saving: Mutex::new(()),
             written: Mutex::new(tables.shared_policy()),
             pod_stats: Mutex::default(),
@@ -95,7 +95,7 @@ impl KubernetesState {
     /// If they may forbid more than those in effect, `save` is awaited first: a daemon that crashes starts from the file, and would
     /// open what a policy has closed since. Tables that arrive meanwhile wait for the next call.
     pub(crate) async fn update_policies(&self, save: impl Future<Output = ()>) -> Result<(), JoinError> {
-        let _guard = self.compiling.lock().await;
+        let _guard = self.compile_lock.lock().await;
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
         let written = self.written.lock().clone();
@@ -153,7 +153,7 @@ impl KubernetesState {
 }
 
 /// The problem of a node without a recent report.
-pub(super) fn silent() -> Problem {
+pub(super) fn silent_agent_problem() -> Problem {
     Problem {
         code: ProblemCode::KubernetesSilent.into(),
         what: "this node does not follow changes to Services and network policies, and new pods cannot start on it".to_owned(),
@@ -210,7 +210,7 @@ mod tests {
         let state = KubernetesState::new(RestoredTables::default(), start);
         let seen = |now| state.reported(now).map(|report| (report.problems.len(), report.kube_proxy));
         assert_eq!([seen(start), seen(start + SILENT_AFTER)], [Some((0, KubeProxyProcess::Unknown)), None]);
-        state.handle_report(vec![silent(); 1000], None, start + SILENT_AFTER);
+        state.handle_report(vec![silent_agent_problem(); 1000], None, start + SILENT_AFTER);
         assert_eq!(seen(start + SILENT_AFTER), Some((MAX_PROBLEMS, KubeProxyProcess::Absent)));
     }
 }

@@ -9,7 +9,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use tokio::sync::watch;
 
 use super::kube_proxy::{KubeProxyProcess, KubeProxyTracker, RuleFinder};
-use super::state::silent;
+use super::state::silent_agent_problem;
 use super::{KubernetesState, TableFile};
 use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::membership::MembershipState;
@@ -79,7 +79,7 @@ impl KubernetesTask {
                 self.member_state.certificate().is_some_and(|own| own.certificate.labels.contains_key(NODE_LABEL));
             let (mut problems, process) = match self.state.reported(now) {
                 Some(report) => (report.problems, report.kube_proxy),
-                None => (Vec::from_iter(is_node.then(silent)), KubeProxyProcess::Unknown),
+                None => (Vec::from_iter(is_node.then(silent_agent_problem)), KubeProxyProcess::Unknown),
             };
             if is_node {
                 let (traffic, problem) = observer.handle_observation(process, finder.find(process).await, now);

@@ -1,4 +1,4 @@
-//! Keeps a copy of this host from taking the place of the running original (ADR 34).
+//! Keeps a copy of this host, such as a cloned virtual machine, from taking the place of the running original (ADR 34).
 //!
 //! Members follow the newest run of an identity. So the first start after a boot asks whether the identity is running elsewhere, and a
 //! member that nobody answers asks whether a newer run has displaced it.
@@ -26,7 +26,7 @@ const FILE: &str = "last-start.json";
 /// The most members that are asked.
 const MAX_TARGETS: usize = 8;
 /// The interval at which queries are repeated.
-const ROUND: Duration = Duration::from_millis(300);
+const QUERY_INTERVAL: Duration = Duration::from_millis(300);
 /// The rounds of a check, and those of a machine that has not changed when no member takes it to be up.
 const ROUNDS: u32 = 10;
 const FEW_ROUNDS: u32 = 2;
@@ -102,7 +102,7 @@ impl CopyCheck {
     }
 
     /// Takes that back, so that the next start asks again.
-    pub(crate) fn unsave(&self) {
+    pub(crate) fn undo_save(&self) {
         self.write(&StartRecord { boot: String::new(), ..self.last.clone().unwrap_or_else(|| self.now.clone()) });
     }
 
@@ -113,7 +113,7 @@ impl CopyCheck {
     }
 
     /// Asks members, and the machine of the last start. `boot_epoch` is that of this run, or 0 before it.
-    pub(crate) async fn ask(&self, boot_epoch: u64) -> PresenceReport {
+    pub(crate) async fn query_presence(&self, boot_epoch: u64) -> PresenceReport {
         let mut seed = [0; 32];
         OsRng.fill_bytes(&mut seed);
         let mut check = PresenceCheck::new(&self.identity, self.cluster, boot_epoch, &self.targets(), seed);
@@ -129,7 +129,7 @@ impl CopyCheck {
                     let _ = socket.send_to(datagram, to).await;
                 }
             }
-            let end = Instant::now() + ROUND;
+            let end = Instant::now() + QUERY_INTERVAL;
             loop {
                 let (from, datagram) = tokio::select! {
                     () = sleep_until(end) => break,

@@ -1,16 +1,17 @@
-//! The issuer's task: redeems tokens, renews and revokes certificates, and exports the authority's key.
+//! The issuer's task: redeems tokens, renews and revokes certificates, and exports the authority's key. An issuer is a member
+//! that has the key of the cluster's certificate authority, and its *ledger* records the tokens and certificates that it has issued.
 //!
 //! Every change is saved to both copies of its file before it is answered. Changes are made one at a time, and the channel bounds the
 //! queue. The task runs on every member, and refuses work unless the host is an issuer. On a Kubernetes node the state is lent, and is
-//! saved by the lender.
+//! saved by the lender, which is the issuer's pod.
 
 mod ephemeral;
-mod follow;
 mod keys;
 mod lent;
 mod reasons;
 mod recovery;
 mod rights;
+mod sync_ledger;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::issuer_state;
 use super::messages::{IssuerRequest, IssuerView, IssuerWork, RightsWork, UnrenewedPolicy};
-use super::refusals::{clock_suspect, followed, left_to, not_issuer, private_only, refused, retired};
+use super::refusals::{clock_suspect, new_key_missing, not_issuer, private_only, refused, retired, subnets_left_to};
 use super::store::MembershipStore;
 use super::{token_ends, token_names};
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange};
@@ -57,7 +58,7 @@ use lent::LentIssuerState;
 use rights::AuthorityTransfers;
 
 /// Interval at which an idle issuer checks gossip for updates to its ledger.
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct IssuerTask {
     pub(crate) definitions: Arc<DefinitionState>,
@@ -78,7 +79,7 @@ pub(crate) struct IssuerTask {
     /// Whether the ledger turned out to be an old copy, until the next token is made.
     pub(crate) was_restored: bool,
     /// Whether the ledger failed to follow the members, and has to try again.
-    pub(crate) lags: bool,
+    pub(crate) needs_sync: bool,
     /// The loan of the state, on a Kubernetes node.
     pub(crate) lent_state: LentIssuerState,
     pub(crate) transfers: AuthorityTransfers,
@@ -101,7 +102,7 @@ impl IssuerTask {
         self.publish_tokens().await;
         let mut updates = self.member_state.issuer_updates.subscribe();
         updates.mark_changed();
-        let mut follow_timer = crate::process::clock::ticker(FOLLOW_EVERY);
+        let mut follow_timer = crate::process::clock::ticker(SYNC_INTERVAL);
         let mut is_first = true;
         loop {
             let work = tokio::select! {
@@ -127,8 +128,8 @@ impl IssuerTask {
             } else if self.lent_state.loan.is_some() && is_for_nodes {
                 let has_updates = updates.has_changed().unwrap_or(false);
                 updates.mark_unchanged();
-                if has_updates || self.lags {
-                    self.follow().await;
+                if has_updates || self.needs_sync {
+                    self.sync_ledger().await;
                 }
             } else if self.issuer.is_some()
                 || matches!(
@@ -142,8 +143,8 @@ impl IssuerTask {
                     _ = stop.changed() => return,
                     _ = updates.wait_for(|has_caught_up| *has_caught_up) => {}
                 }
-                if has_updates || (self.lags && work.is_none()) {
-                    self.follow().await;
+                if has_updates || (self.needs_sync && work.is_none()) {
+                    self.sync_ledger().await;
                 }
             }
             let has_caught_up = *updates.borrow();
@@ -177,7 +178,7 @@ impl IssuerTask {
             IssuerWork::Ask(IssuerRequest::IssuerState(_), done) if done.is_closed() => {}
             IssuerWork::Ask(request, done) => {
                 // The caller may be gone; the change stays.
-                let _ = done.send(self.ask(request).await);
+                let _ = done.send(self.handle_request(request).await);
             }
         }
     }
@@ -258,7 +259,7 @@ impl IssuerTask {
     /// The issuer, if it has the authority's newest key, so that its signatures outlast a rotation.
     fn signer(&self) -> Result<&Issuer, ApiError> {
         let issuer = self.trusted_issuer()?;
-        if issuer.is_followed(&self.held_keys()) { Err(followed()) } else { Ok(issuer) }
+        if issuer.is_followed(&self.held_keys()) { Err(new_key_missing()) } else { Ok(issuer) }
     }
 
     /// The trusted keys that some member issues with. A new key that was lost with its host drops out once that host is forgotten.
@@ -407,7 +408,7 @@ impl IssuerTask {
     async fn reissue(&mut self, pending: PendingChange<SignedCertificate>) -> Result<(), ApiError> {
         let certificate = self.commit(pending).await?;
         self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
-        self.listen().await;
+        self.refresh_cluster_state().await;
         Ok(())
     }
 
@@ -456,7 +457,7 @@ impl IssuerTask {
     }
 
     /// Publishes a revocation, and reports success only if gossip has accepted it.
-    async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
+    async fn publish_revocation(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
         let held = self.member_state.certificate_of(host, &self.gossip_view);
         let places = held.as_ref().and_then(|held| self.named_hosts.all().remove(&held.certificate.name));
         let still_named = places.map(|places| {
@@ -472,7 +473,7 @@ impl IssuerTask {
             None => host.to_string(),
         };
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
-        self.follow().await;
+        self.sync_ledger().await;
         if !self.member_state.revoked.load().contains(&host) {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -482,7 +483,7 @@ impl IssuerTask {
             ));
         }
         let unheard =
-            self.is_alone().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
+            self.is_isolated().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
         Ok([format!("{name} is permanently revoked")]
             .into_iter()
             .chain(still_named)
@@ -492,12 +493,12 @@ impl IssuerTask {
     }
 
     /// Whether there are other members and none of them answers.
-    fn is_alone(&self) -> bool {
+    fn is_isolated(&self) -> bool {
         let view = self.gossip_view.view.load();
         !view.members.is_empty() && !view.members.iter().any(|member| member.state.is_reachable())
     }
 
-    async fn ask(&mut self, request: IssuerRequest) -> Result<Response, ApiError> {
+    async fn handle_request(&mut self, request: IssuerRequest) -> Result<Response, ApiError> {
         match request {
             IssuerRequest::Invite(request) => self.invite(request).await,
             IssuerRequest::Tokens => {
@@ -521,7 +522,7 @@ impl IssuerTask {
                 self.save_reason(host, RevocationReason::Compromised).await?;
                 let pending = self.trusted_issuer()?.revoke(host).map_err(|error| refused(&error))?;
                 let records = self.commit(pending).await?;
-                Ok(Response::Done { changed: true, notes: self.cut_off(host, records).await? })
+                Ok(Response::Done { changed: true, notes: self.publish_revocation(host, records).await? })
             }
             IssuerRequest::Forget(host, RevocationReason::Retired) if self.is_removable(host) => {
                 let name = self.gossip_view.name_of(host, &self.peer_table);
@@ -532,7 +533,7 @@ impl IssuerTask {
                 self.save_reason(host, reason).await?;
                 let pending = self.trusted_issuer()?.forget(host, unix_now()).map_err(|error| refused(&error))?;
                 let forgotten = self.commit(pending).await?;
-                let mut notes = self.cut_off(host, forgotten.records).await?;
+                let mut notes = self.publish_revocation(host, forgotten.records).await?;
                 if reason == RevocationReason::Retired {
                     notes.push(format!("proxies keep their keys; `overlayctl cert revoke {host}` still replaces them"));
                 }
@@ -598,16 +599,17 @@ impl IssuerTask {
         OsRng.fill_bytes(&mut random);
         let (now, public) = (unix_now(), self.identity.public());
         let ttl = token_request.ttl_secs;
-        let pending = issuer.invite(token_request, &public, &endpoints, &random, now).map_err(|error| match issuer
-            .twin()
-        {
-            Some(twin) if error == IssuerError::NoSubnet => left_to(&self.gossip_view.name_of(twin, &self.peer_table)),
-            _ => refused(&error),
-        })?;
+        let pending =
+            issuer.invite(token_request, &public, &endpoints, &random, now).map_err(|error| match issuer.twin() {
+                Some(twin) if error == IssuerError::NoSubnet => {
+                    subnets_left_to(&self.gossip_view.name_of(twin, &self.peer_table))
+                }
+                _ => refused(&error),
+            })?;
         self.was_restored = false;
         let token = self.commit(pending).await?;
         self.publish_tokens().await;
-        let unheard = self.is_alone().then(|| {
+        let unheard = self.is_isolated().then(|| {
             "no member answers: if this host was restored from a snapshot, it may give out a subnet that is in use"
                 .to_owned()
         });

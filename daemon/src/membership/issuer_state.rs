@@ -32,9 +32,9 @@ const CLUSTER: &str = "kubernetes";
 /// The largest state that is lent. In base64 it still fits a request, and a Secret, of 1 MiB.
 const MAX_STATE_BYTES: usize = 740_000;
 /// How many nodes a new issuer contacts first. They tell it about the others.
-const SEEDS: usize = 16;
+const MAX_SEEDS: usize = 16;
 /// How to make the issuer create the cluster again.
-const CREATE_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
+const RECREATE_ADVICE: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
                            again; nodes follow by themselves, and other members have to join again";
 
 pub(crate) fn answer(response: NodeMembershipResponse) -> Response {
@@ -117,7 +117,7 @@ pub(crate) fn restore(state: &SecretText) -> Result<Issuer, ApiError> {
         let (code, next) = match error {
             LedgerStateError::Newer(_) => (Code::StateNewer, "use the image that wrote it, or a newer one".to_owned()),
             LedgerStateError::Damaged => {
-                (Code::StateDamaged, format!("restore it from a backup; otherwise {CREATE_AGAIN}"))
+                (Code::StateDamaged, format!("restore it from a backup; otherwise {RECREATE_ADVICE}"))
             }
         };
         ApiError::new(code, "the Secret overlay-authority cannot be used", error.to_string(), next)
@@ -165,7 +165,7 @@ pub(crate) fn seeds(issuer: &Issuer, lending: &IssuerStateLoan) -> Vec<MemberInt
         let endpoints = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
         Some(MemberIntroduction { certificate: signed.clone(), endpoints })
     };
-    lending.seeds.iter().filter(|(name, _)| *name != lending.node.name).filter_map(introduce).take(SEEDS).collect()
+    lending.seeds.iter().filter(|(name, _)| *name != lending.node.name).filter_map(introduce).take(MAX_SEEDS).collect()
 }
 
 /// Gives up a node's membership and its identity. If the next membership has the same subnets, the plumbing stays, so that
@@ -193,7 +193,7 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
         IssuerError::OutsidePool(subnet) => (
             format!("its podCIDR {subnet} lies outside the pod ranges that the overlay was created with"),
             format!(
-                "create the Node again with another podCIDR; or set OVERLAY_POD_RANGES and restart the issuer, then {CREATE_AGAIN}"
+                "create the Node again with another podCIDR; or set OVERLAY_POD_RANGES and restart the issuer, then {RECREATE_ADVICE}"
             ),
         ),
         IssuerError::Grant(GrantRefusal::Held { prefix, member }) => (
@@ -204,24 +204,24 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
             "a member outside the cluster has its name".to_owned(),
             format!("`kubectl -n overlay-system exec deployment/overlay-issuer -- overlayctl node rm {name}`"),
         ),
-        IssuerError::Full("revoked hosts") => (error.to_string(), CREATE_AGAIN.to_owned()),
+        IssuerError::Full("revoked hosts") => (error.to_string(), RECREATE_ADVICE.to_owned()),
         _ => (error.to_string(), "see the log of deployment/overlay-issuer; the node keeps trying".to_owned()),
     };
     ApiError::new(Code::JoinRefused, format!("the issuer refuses the node {name}"), why, next)
 }
 
 /// The refusal of a state whose key the cluster has retired.
-pub(crate) fn retired() -> ApiError {
+pub(crate) fn retired_key_refusal() -> ApiError {
     ApiError::new(
         Code::Conflict,
         "the Secret overlay-authority cannot be used",
         "its key was retired by `overlayctl ca rotate --finish`, so it is from an older backup",
-        format!("restore a later backup of it; otherwise {CREATE_AGAIN}"),
+        format!("restore a later backup of it; otherwise {RECREATE_ADVICE}"),
     )
 }
 
 /// The refusal of a host that is a member, but not as a node.
-pub(crate) fn foreign(cluster: &str) -> ApiError {
+pub(crate) fn non_node_refusal(cluster: &str) -> ApiError {
     ApiError::new(
         Code::AlreadyMember,
         format!("this host is a member of the overlay cluster {cluster}"),

@@ -103,7 +103,7 @@ pub(crate) async fn join(
         JoinEvent::NoAnswer => {
             let mut error = no_answer(&endpoints);
             if are_private_elsewhere(&endpoints, mark) {
-                error = or_out_of_reach(error);
+                error = with_private_address_hint(error);
             }
             for failure in resolved.failures {
                 error.why = format!("{}; {failure}", error.why);
@@ -274,7 +274,7 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
 }
 
 /// Extends a timeout error for a token whose addresses are all in private networks that this host may have no route to.
-fn or_out_of_reach(error: ApiError) -> ApiError {
+fn with_private_address_hint(error: ApiError) -> ApiError {
     let why = format!(
         "{}; or there is no route: the token has private addresses only, of a network that this host is not connected to",
         error.why
@@ -294,7 +294,7 @@ mod tests {
     fn private_addresses_elsewhere_are_one_more_cause_of_silence() {
         let endpoints = [SocketAddr::from(([10, 0, 0, 5], 51821))];
         let near = no_answer(&endpoints);
-        let elsewhere = or_out_of_reach(no_answer(&endpoints));
+        let elsewhere = with_private_address_hint(no_answer(&endpoints));
         assert!(near.why.contains("10.0.0.5:51821") && !near.why.contains("private addresses only"), "{near:?}");
         assert!(
             elsewhere.why.starts_with(&near.why) && elsewhere.why.contains("private addresses only"),

@@ -1,4 +1,4 @@
-//! Sends a request to join over streams, for a host whose UDP gets no answer.
+//! Sends a request to join over streams (WebSockets), for a host whose UDP gets no answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

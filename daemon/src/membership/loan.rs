@@ -1,4 +1,5 @@
-//! The loan of the issuer's state by the issuer's pod: hands each change to the pod and waits until it is in the Secret.
+//! In Kubernetes the issuer's state lives in a Secret, and the issuer's pod lends it to the daemon. This hands each change back
+//! to the pod, and waits until it is in the Secret.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, timeout};
 /// How long a poll waits for a change. It is less than a stopping control socket waits for its requests.
 const POLL_WAIT: Duration = Duration::from_secs(1);
 /// How long the pod may be silent, which includes one slow write to the Secret.
-const SILENCE: Duration = Duration::from_secs(8);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// One loan. The issuer's task and the pod's polls meet here.
 #[derive(Debug)]
@@ -37,7 +38,7 @@ impl IssuerLoan {
 
     /// Whether the pod has been silent for too long.
     pub(crate) fn has_lapsed(&self) -> bool {
-        self.polled.lock().elapsed() > SILENCE
+        self.polled.lock().elapsed() > SILENCE_TIMEOUT
     }
 
     /// The number for the next state.
@@ -62,7 +63,7 @@ impl IssuerLoan {
     pub(crate) async fn save(&self, state: NodeMembershipResponse) -> Result<(), ApiError> {
         let (number, mut saved) = (self.next_number(), self.saved.subscribe());
         self.unsaved.send_replace(Some(state));
-        let is_saved = timeout(SILENCE, saved.wait_for(|saved| *saved >= number)).await.is_ok();
+        let is_saved = timeout(SILENCE_TIMEOUT, saved.wait_for(|saved| *saved >= number)).await.is_ok();
         self.unsaved.send_replace(None);
         if is_saved {
             return Ok(());
@@ -104,7 +105,7 @@ mod tests {
     async fn loan_lapses_without_polls() {
         let loan = IssuerLoan::new(1, Vec::new());
         assert!(!loan.has_lapsed());
-        *loan.polled.lock() -= SILENCE * 2;
+        *loan.polled.lock() -= SILENCE_TIMEOUT * 2;
         assert!(loan.has_lapsed());
     }
 }

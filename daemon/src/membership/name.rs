@@ -17,7 +17,7 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     let machine = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = match asked {
         Some(name) => name.to_owned(),
-        None => tidy(&machine()),
+        None => sanitize_name(&machine()),
     };
     let good = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     if name.is_empty()
@@ -36,7 +36,7 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     Ok(name)
 }
 
-fn tidy(machine: &str) -> String {
+fn sanitize_name(machine: &str) -> String {
     let first = machine.trim().split('.').next().unwrap_or_default().to_ascii_lowercase();
     let name: String = first.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_NAME).collect();
     name.trim_matches('-').to_owned()
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn machine_names_become_host_names() {
         for (machine, name) in [("web1\n", "web1"), ("Web_1.example.org", "web-1"), ("-x-", "x"), ("...", "")] {
-            assert_eq!(tidy(machine), name);
+            assert_eq!(sanitize_name(machine), name);
         }
         assert_eq!(host_name(Some("h1")).expect("a name"), "h1");
         for bad in ["", "H1", "a.b", "-a", "a-", &"x".repeat(64)] {

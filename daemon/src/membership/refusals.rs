@@ -7,7 +7,7 @@ use overlay_routing::gossip::is_private;
 use overlay_routing::membership::{ExportError, IssuerError};
 
 /// Hosts named at most in one message.
-const NAMED: usize = 10;
+const MAX_NAMED: usize = 10;
 
 pub(super) fn not_issuer() -> ApiError {
     ApiError::new(
@@ -18,7 +18,7 @@ pub(super) fn not_issuer() -> ApiError {
     )
 }
 
-pub(super) fn followed() -> ApiError {
+pub(super) fn new_key_missing() -> ApiError {
     ApiError::new(
         Code::Conflict,
         "the authority has a new key that is not here",
@@ -99,8 +99,8 @@ pub(super) fn clock_suspect() -> ApiError {
 }
 
 pub(super) fn not_renewed(names: &[&str]) -> ApiError {
-    let named = names.get(..NAMED).unwrap_or(names).join(", ");
-    let more = names.len().saturating_sub(NAMED);
+    let named = names.get(..MAX_NAMED).unwrap_or(names).join(", ");
+    let more = names.len().saturating_sub(MAX_NAMED);
     let more = if more == 0 { String::new() } else { format!(" and {more} more") };
     ApiError::new(
         Code::Conflict,
@@ -128,7 +128,7 @@ pub(super) fn imported_by(name: &str) -> ApiError {
     )
 }
 
-pub(super) fn left_to(twin: &str) -> ApiError {
+pub(super) fn subnets_left_to(twin: &str) -> ApiError {
     ApiError::new(
         Code::Conflict,
         "no subnet is free on this issuer",

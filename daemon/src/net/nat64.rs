@@ -11,14 +11,14 @@ use overlay_forwarder::underlay::route::route_to;
 /// The addresses of `ipv4only.arpa`.
 const WELL_KNOWN: [[u8; 4]; 2] = [[192, 0, 0, 170], [192, 0, 0, 171]];
 /// The bytes that hold the IPv4 address, for prefixes of 96, 64, 56, 48, 40 and 32 bits. Byte 8 is reserved.
-const PLACES: [[usize; 4]; 6] =
+const IPV4_OFFSETS: [[usize; 4]; 6] =
     [[12, 13, 14, 15], [9, 10, 11, 12], [7, 9, 10, 11], [6, 7, 9, 10], [5, 6, 7, 9], [4, 5, 6, 7]];
 
 /// A translator's prefix.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nat64Prefix {
     sample: [u8; 16],
-    places: [usize; 4],
+    ipv4_offsets: [usize; 4],
 }
 
 impl Nat64Prefix {
@@ -37,8 +37,10 @@ impl Nat64Prefix {
         answer.iter().find_map(|address| {
             let IpAddr::V6(address) = address.ip().to_canonical() else { return None };
             let sample = address.octets();
-            let places = PLACES.into_iter().find(|places| WELL_KNOWN.contains(&places.map(|at| sample[at])))?;
-            Some(Self { sample, places })
+            let ipv4_offsets = IPV4_OFFSETS
+                .into_iter()
+                .find(|ipv4_offsets| WELL_KNOWN.contains(&ipv4_offsets.map(|at| sample[at])))?;
+            Some(Self { sample, ipv4_offsets })
         })
     }
 
@@ -49,7 +51,7 @@ impl Nat64Prefix {
     }
 
     fn embed(mut self, address: Ipv4Addr) -> Ipv6Addr {
-        for (at, byte) in self.places.into_iter().zip(address.octets()) {
+        for (at, byte) in self.ipv4_offsets.into_iter().zip(address.octets()) {
             self.sample[at] = byte;
         }
         self.sample.into()

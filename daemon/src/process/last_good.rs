@@ -33,7 +33,7 @@ pub(crate) fn save(text: &str) {
 }
 
 /// The text to try after a start has failed with the one in `config_path`; `None` if there is no other.
-pub(crate) fn instead_of(config_path: &Path, error: &ApiError) -> Option<String> {
+pub(crate) fn fallback_text(config_path: &Path, error: &ApiError) -> Option<String> {
     let text = Config::text(&path().filter(|_| HAS_RUN.get().is_none())?).ok()?;
     let is_other = Config::text_or_empty(config_path).ok().as_ref() != Some(&text);
     (is_other && REFUSED.set(on_one_line(error)).is_ok()).then_some(text)

@@ -13,12 +13,12 @@ use super::errors::on_one_line;
 use super::unit::{self, SystemdUnit};
 
 /// The environment variable by which a successor knows that its predecessor has started it.
-pub(crate) const CHILD_MARK: &str = "OVERLAY_SUCCESSOR";
+pub(crate) const SUCCESSOR_ENV: &str = "OVERLAY_SUCCESSOR";
 /// How long a child may take to ask for the hand-over.
-const ASKS_WITHIN: Duration = Duration::from_secs(15);
+const HAND_OVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a daemon does once its successor has taken over for good.
+/// A daemon's next step once its successor has taken over for good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterHandOver {
     /// It exits.
@@ -92,7 +92,7 @@ impl Upgrades {
         }
         let program = self.program.clone().unwrap_or_default();
         let mut command = Command::new(&program);
-        command.env(CHILD_MARK, "1");
+        command.env(SUCCESSOR_ENV, "1");
         let child = command.arg("--config").arg(&self.config_path).arg("--take-over").stdin(Stdio::null()).spawn();
         let child = child.map_err(|error| {
             let what = format!("{} cannot be run", program.display());
@@ -128,7 +128,7 @@ impl Upgrades {
 
     /// Reaps the child, and reports one that ends or hangs before it has asked.
     async fn watch_child(self: Arc<Self>) {
-        let deadline = Instant::now() + ASKS_WITHIN;
+        let deadline = Instant::now() + HAND_OVER_REQUEST_TIMEOUT;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let state = &mut *self.state.lock();
@@ -137,7 +137,10 @@ impl Upgrades {
                 Ok(None) if !state.awaits_child || Instant::now() < deadline => continue,
                 Ok(None) => {
                     let _ = child.kill();
-                    format!("it did not ask for the hand-over within {} s, and was killed", ASKS_WITHIN.as_secs())
+                    format!(
+                        "it did not ask for the hand-over within {} s, and was killed",
+                        HAND_OVER_REQUEST_TIMEOUT.as_secs()
+                    )
                 }
                 ended => {
                     state.child = None;

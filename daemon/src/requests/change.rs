@@ -199,12 +199,12 @@ impl ConfigRequests {
                 format!("it is saved but not active: revision {} of the cluster's policy applies", cluster.revision);
             notes = vec![note];
         }
-        notes.extend(self.plumbing_follows().await);
+        notes.extend(self.await_plumbing().await);
         Ok(done(changed, notes))
     }
 
     /// Waits until the kernel has the policy between containers and this host too. Returns the obstacle, if any.
-    async fn plumbing_follows(&self) -> Option<String> {
+    async fn await_plumbing(&self) -> Option<String> {
         match tokio::time::timeout(PLUMBING_WAIT, self.plumbing.flush()).await {
             Ok(Ok(())) => {
                 let problems = self.plumbing.problems();
@@ -241,7 +241,7 @@ impl ConfigRequests {
     pub(super) async fn config_reload(&self) -> Result<Response, ApiError> {
         let changes = self.director.call(DirectorRequest::Reload).await??;
         self.director.underlay_changed.notify_one();
-        self.plumbing_follows().await;
+        self.await_plumbing().await;
         Ok(Response::Changes(changes))
     }
 }

@@ -62,7 +62,7 @@ impl ContainerLister {
         for member in &view.members {
             let published = zone.containers_on(&member.name);
             let may_withhold = published.is_empty() && view.members.len() + 1 >= LARGE_CLUSTER;
-            let incomplete = self.gap(member, may_withhold && is_node(member));
+            let incomplete = self.incompleteness_note(member, may_withhold && is_node(member));
             list.hosts.push(ContainerHost { name: member.name.clone(), incomplete });
 
             for container in published {
@@ -82,7 +82,7 @@ impl ContainerLister {
     }
 
     /// Says why a member's containers may be missing or out of date.
-    fn gap(&self, member: &MemberView, withholds_names: bool) -> Option<String> {
+    fn incompleteness_note(&self, member: &MemberView, withholds_names: bool) -> Option<String> {
         let why = if member.state == MemberState::New || member.host_record.is_none() {
             "nothing has been heard from it since this daemon started"
         } else if !member.state.is_reachable() {

@@ -1,4 +1,4 @@
-//! Requests about definitions of every kind: reading, changing, trials and lost versions.
+//! Requests about definitions of every kind: reading, changing, trials (changes that are undone unless confirmed) and lost versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -71,7 +71,7 @@ impl DeviceRequests {
         }
 
         // If this request fails or is abandoned, the device task gets the lock next and releases the addresses.
-        let changing = self.reservations.changing.lock().await;
+        let changing = self.reservations.change_lock.lock().await;
         self.device_task.wake.notify_one();
         let device = DeviceSpec {
             host: self.host_info.id,

@@ -107,7 +107,7 @@ impl EndpointRequests {
     pub(super) async fn announce_blocks(&self, before: &Arc<BTreeMap<String, NetworkEntry>>) -> Result<(), ApiError> {
         if !Arc::ptr_eq(before, &self.plumbing.own_networks()) {
             self.network_requests.announce_networks().await?;
-            self.network_requests.members_aware().await;
+            self.network_requests.await_announcements().await;
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ impl EndpointRequests {
             .map_err(|error| refused(&error))?;
         if is_serving {
             let attachments = self.plumbing.residents().borrow().clone();
-            self.service_state.registry.keep_attached(&attachments);
+            self.service_state.registry.retain_attached(&attachments);
             self.director.call(DirectorRequest::Services).await?;
         }
         self.await_labels_active().await?;

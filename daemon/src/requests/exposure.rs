@@ -20,7 +20,7 @@ use crate::health::events::EventLog;
 /// How long other hosts may take to report.
 const REPORT_TIME: Duration = Duration::from_secs(6);
 /// The time for which changes are gathered before the next scan for new entry points.
-const GATHER: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 /// The most entry points of one scan that get an event each.
 const MAX_EVENTS: usize = 20;
 
@@ -98,7 +98,7 @@ impl ExposureRequests {
                     Ok(()) = openings.changed() => {}
                     () = reader.sites.planned.notified() => {}
                 }
-                tokio::time::sleep(GATHER).await;
+                tokio::time::sleep(DEBOUNCE).await;
             }
         };
         tokio::select! {

@@ -1,4 +1,4 @@
-//! The parts of the conversation with a proxy that sites and the mesh share: reports and taps.
+//! The parts of the conversation with a proxy that sites and the mesh share: reports, and taps (live views of requests).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -169,7 +169,7 @@ impl ServiceRequests {
         }
         // The endpoint may have been removed meanwhile, and no later request would clean up.
         let attachments = self.plumbing.residents().borrow().clone();
-        self.service_state.registry.keep_attached(&attachments);
+        self.service_state.registry.retain_attached(&attachments);
         self.director.call(DirectorRequest::Services).await?;
         Ok(done(true, refused))
     }

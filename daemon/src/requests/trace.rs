@@ -122,13 +122,13 @@ impl PacketTracer {
         let size = request.size.max(smallest(&tuple));
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
-        let packet = self.with_sibling(self.with_node_source(packet));
+        let packet = self.with_source_in_network(self.with_node_source(packet));
         let from = packet.src;
         let tuple = FlowTuple { src: from, ..tuple };
         self.check_translated_here(&packet)?;
         let arrival = match self.arrival(&packet) {
             Some(arrival) => Some(arrival),
-            None => self.in_kernel(&packet, &leases).await,
+            None => self.kernel_steps(&packet, &leases).await,
         };
         // A service's address is translated on its client's host, and a foreign peer has one only as a spoke.
         let is_translated = !matches!(self.owner(from), Some(PrefixOwner::Foreign(_)));
@@ -154,13 +154,13 @@ impl PacketTracer {
             }
             (Some(edge::ArrivalSteps { steps, translated: None, missing }), _) => (steps, missing),
             (Some(edge::ArrivalSteps { steps, translated: Some(translated), .. }), _) => {
-                let (rest, missing) = self.both_parts(&translated, &leases).await?;
+                let (rest, missing) = self.trace_both_halves(&translated, &leases).await?;
                 last = translated;
                 ([steps, rest].concat(), missing)
             }
             (None, None) => {
-                let (mut steps, missing) = self.both_parts(&packet, &leases).await?;
-                self.stop_neighbour(&packet, &mut steps);
+                let (mut steps, missing) = self.trace_both_halves(&packet, &leases).await?;
+                self.stop_same_bridge_path(&packet, &mut steps);
                 (steps, missing)
             }
             (None, Some((step, None))) => (vec![step], None),
@@ -171,13 +171,13 @@ impl PacketTracer {
                 let seen =
                     if src == from { String::new() } else { format!("; it sees {src}, as for a client from outside") };
                 let step = TraceStep { text: step.text + &seen, ..step };
-                let translated = self.with_sibling(gossip::TracedPacket {
+                let translated = self.with_source_in_network(gossip::TracedPacket {
                     src,
                     dst: backend.ip(),
                     dst_port: backend.port(),
                     ..packet
                 });
-                let (mut steps, missing) = self.both_parts(&translated, &leases).await?;
+                let (mut steps, missing) = self.trace_both_halves(&translated, &leases).await?;
                 steps.insert(0, step);
                 last = translated;
                 (steps, missing)
@@ -195,8 +195,8 @@ impl PacketTracer {
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
         let receiver = self.receiver(&last).filter(|_| outcome == TraceOutcome::Pass);
         let missing =
-            missing.or_else(|| self.rest_elsewhere(&last, receiver.as_ref()?)).or_else(|| self.beyond_spoke(&last));
-        let missing = missing.or_else(|| self.detachment_doubt(&last).filter(|_| outcome == TraceOutcome::Pass));
+            missing.or_else(|| self.continuation_note(&last, receiver.as_ref()?)).or_else(|| self.beyond_spoke(&last));
+        let missing = missing.or_else(|| self.detachment_warning(&last).filter(|_| outcome == TraceOutcome::Pass));
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
@@ -299,7 +299,8 @@ impl PacketTracer {
                 return Ok(Some(addresses));
             }
             (Some(NamedObject::Service { endpoints, .. }), PacketEnd::Source) => {
-                return senders(word, endpoints, |address| self.owner(address) == Some(PrefixOwner::Local)).map(Some);
+                return service_sources(word, endpoints, |address| self.owner(address) == Some(PrefixOwner::Local))
+                    .map(Some);
             }
             (None, _) => {}
         }
@@ -326,7 +327,7 @@ impl PacketTracer {
     }
 
     /// Says where to trace a packet from another host.
-    pub(super) fn run_elsewhere(&self, host: HostId, source: IpAddr) -> String {
+    pub(super) fn other_host_advice(&self, host: HostId, source: IpAddr) -> String {
         let host = self.gossip_view.name_of(host, &self.peer_table);
         let Some(pod) = self.directory().pod_at(source) else { return format!("run `overlayctl trace` on {host}") };
         format!(
@@ -336,7 +337,7 @@ impl PacketTracer {
     }
 
     /// Returns both halves of a path, the source's first, and the reason if one is missing.
-    async fn both_parts(
+    async fn trace_both_halves(
         &self,
         packet: &gossip::TracedPacket,
         leases: &[Lease],
@@ -379,7 +380,7 @@ impl PacketTracer {
                 Code::Invalid,
                 format!("{} and {} are both on other hosts", packet.src, packet.dst),
                 "a host answers only the hosts that the packet is from or to",
-                self.run_elsewhere(host, packet.src),
+                self.other_host_advice(host, packet.src),
             )),
             (_, target) => {
                 let mut path = self.part(packet, PathPart::Source, leases);
@@ -451,11 +452,11 @@ impl PacketTracer {
         let mut goes_to = None;
         for found in found {
             let outcome = outcome_of(found.outcome);
-            let mut shown = step(&found.stage.to_string(), outcome, found.detail);
-            shown.permit = self.permit(tables, packet, found.stage, found.outcome, found.decided_by, part);
+            let mut name_or_this_host = step(&found.stage.to_string(), outcome, found.detail);
+            name_or_this_host.permit = self.permit(tables, packet, found.stage, found.outcome, found.decided_by, part);
             let is_path = found.stage == PacketStage::Path;
             let passes = outcome == TraceOutcome::Pass;
-            path.push(shown);
+            path.push(name_or_this_host);
             if is_path && passes && part == PathPart::Source && !(is_direct && tables.is_outside(dst)) {
                 goes_to = self.route_steps(src, dst, tables, &mut path, &step);
             }
@@ -491,18 +492,26 @@ impl PacketTracer {
             return peer;
         }
         let why = self.gossip_view.view.load().rib.why_ip(dst);
-        let lost = why.covering.iter().map(|claim| format!("{} of {} is shorter", claim.prefix, shown(&claim.name)));
+        let lost = why
+            .covering
+            .iter()
+            .map(|claim| format!("{} of {} is shorter", claim.prefix, name_or_this_host(&claim.name)));
         let refused = why.refused.iter().map(|claim| {
-            format!("{} of {}: {}", claim.prefix, shown(&claim.name), claim.refusal_reason().unwrap_or_default())
+            format!(
+                "{} of {}: {}",
+                claim.prefix,
+                name_or_this_host(&claim.name),
+                claim.refusal_reason().unwrap_or_default()
+            )
         });
         let losers: Vec<String> = lost.chain(refused).take(4).collect();
         let losers = if losers.is_empty() { "no other claims it".to_owned() } else { losers.join("; ") };
         let text = match &why.best {
             _ if tables.is_on_flannel(dst) => "its node is still on flannel, whose routes decide".to_owned(),
             Some(claim) if claim.owner != PrefixOwner::Local && tables.is_protected(dst) => {
-                format!("{} of {} gives way to this host's own route", claim.prefix, shown(&claim.name))
+                format!("{} of {} gives way to this host's own route", claim.prefix, name_or_this_host(&claim.name))
             }
-            Some(claim) => format!("{} of {}; {losers}", claim.prefix, shown(&claim.name)),
+            Some(claim) => format!("{} of {}; {losers}", claim.prefix, name_or_this_host(&claim.name)),
             None => "no claim in the overlay: the routes of the host decide".to_owned(),
         };
         path.push(step("route", TraceOutcome::Pass, text));
@@ -653,7 +662,7 @@ impl PacketTracer {
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
-        if mesh::PAGES.contains(&packet.size) {
+        if mesh::PAGE_NUMBERS.contains(&packet.size) {
             return mesh::page(&self.own_checks(packet), packet.size);
         }
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
@@ -681,7 +690,7 @@ impl PacketTracer {
 }
 
 /// The addresses that a Service stands for as a source: those of its endpoints, this host's first.
-fn senders(
+fn service_sources(
     service: &str,
     mut endpoints: Vec<IpAddr>,
     is_local: impl Fn(IpAddr) -> bool,
@@ -698,7 +707,7 @@ fn senders(
     Ok(endpoints)
 }
 
-fn shown(name: &str) -> &str {
+fn name_or_this_host(name: &str) -> &str {
     if name.is_empty() { "this host" } else { name }
 }
 
@@ -729,7 +738,7 @@ mod tests {
     #[test]
     fn service_as_a_source_stands_for_a_local_endpoint_first() {
         let [a, b, c] = [1, 2, 3].map(|node| IpAddr::from([10, 42, node, 5]));
-        assert_eq!(senders("shop/web", vec![a, b, c], |address| address == c), Ok(vec![c, a, b]));
-        assert_eq!(senders("shop/web", Vec::new(), |_| true).unwrap_err().code, "NOT_FOUND");
+        assert_eq!(service_sources("shop/web", vec![a, b, c], |address| address == c), Ok(vec![c, a, b]));
+        assert_eq!(service_sources("shop/web", Vec::new(), |_| true).unwrap_err().code, "NOT_FOUND");
     }
 }

@@ -217,7 +217,7 @@ impl RequestDispatcher {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
         let reservations = handler! { DeviceReservations:
-            definitions, director, host_info, plumbing; changing: Default::default()
+            definitions, director, host_info, plumbing; change_lock: Default::default()
         };
         let contacts = handler! { DeviceContacts:
             events, gossip_view, packet_path, peer_table;

@@ -44,8 +44,9 @@ use crate::changes::director_handle::DirectorRequest;
 use crate::changes::saved_driver::SavedDriver;
 use crate::discovery::services::{ServiceFlowFile, ServiceRegistry};
 use crate::driver::{
-    ANYWHERE, Driver, DriverChannels, DriverParts, MembershipLink, QueryTracker, TraceTracker, announcements, enter,
-    expired_members, foreign_prefixes, own_endpoints, own_host, publish, publish_names, static_members,
+    DEFAULT_ROUTE_TARGETS, Driver, DriverChannels, DriverParts, MembershipLink, QueryTracker, TraceTracker,
+    announcements, enter, expired_members, foreign_prefixes, own_endpoints, own_host, publish, publish_names,
+    static_members,
 };
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
@@ -75,7 +76,7 @@ const GOSSIP_QUEUE: usize = 2048;
 /// Capacity of the issuer's queue of joins and requests.
 const WORK_QUEUE: usize = 256;
 /// Grace period after a restart before an unowned address counts as unreachable. Members are heard within a second.
-const RELEARNS_FOR: Duration = Duration::from_secs(5);
+const RESTART_GRACE: Duration = Duration::from_secs(5);
 /// The largest underlay MTU chosen automatically: jumbo frames.
 const MAX_UNDERLAY_MTU: u16 = 9000;
 
@@ -127,7 +128,7 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
     let members: Vec<SocketAddr> = config.members.iter().filter_map(|member| member.endpoint).chain(seen).collect();
     let mtu = |to: &SocketAddr| route_to(*to, mark).ok().map(|route| route.mtu);
     // The default route stands in for unknown members. A route to one of this host's own addresses has the loopback's MTU.
-    let by_default = || ANYWHERE.iter().filter_map(mtu).filter(|mtu| *mtu < u16::MAX).min();
+    let by_default = || DEFAULT_ROUTE_TARGETS.iter().filter_map(mtu).filter(|mtu| *mtu < u16::MAX).min();
     let smallest = members.iter().filter_map(mtu).min().or_else(by_default).unwrap_or(Mtu::ETHERNET.get());
     sizes::tun_mtu(smallest.min(MAX_UNDERLAY_MTU), &config.node.prefixes)
 }
@@ -177,7 +178,7 @@ pub(super) async fn assemble_member(
     }
     let workers = usize::from(shared_settings.workers);
     ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
-    let (queue, found) = (&ports.queues[0], ports.found);
+    let (queue, found) = (&ports.queues[0], ports.host_at_start);
 
     // Clusters can share a name, and an older release leaves this file behind at `leave`. The next identity tells them apart.
     let cluster = cluster_id(&format!("{} {}", config.overlay.cluster, identity.host_id()));
@@ -265,7 +266,7 @@ pub(super) async fn assemble_member(
             // Flows and learned names are restored before the first packet.
             restore_flows(&parts);
             learned_file(&parts).restore(&parts.packet_path.shared.learned, &parts.events);
-            driver.resume_terms(take_back_state.terms);
+            driver.resume_announced(take_back_state.announced);
             driver.begin();
         }
     }
@@ -399,7 +400,9 @@ fn shared_state(
     OsRng.fill_bytes(&mut translator_seed);
     let capacity = config.limits.conntrack_entries as usize / 4;
     let translator = match run {
-        Some(inherited) => service_flows.succeed(capacity, inherited.translator_seed, tables_start(start, run)),
+        Some(inherited) => {
+            service_flows.table_for_take_over(capacity, inherited.translator_seed, tables_start(start, run))
+        }
         None => service_flows.restore(capacity, translator_seed, start),
     };
     let shared = Arc::new(ForwarderState {
@@ -410,7 +413,11 @@ fn shared_state(
         counters: PathCounters::default(),
         offload_faults: OffloadFaults::probe(ports.queues[0].joining()),
         start,
-        relearns_until: if ports.found == HostAtStart::Plumbed && run.is_none() { start + RELEARNS_FOR } else { start },
+        relearns_until: if ports.host_at_start == HostAtStart::Plumbed && run.is_none() {
+            start + RESTART_GRACE
+        } else {
+            start
+        },
         probe_id: run.map_or((OsRng.next_u32() >> 16) as u16, |run| run.probe_id),
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
@@ -498,7 +505,7 @@ fn issuer(
         identity: IdentityKey::from_bytes(&identity.to_bytes()),
         work,
         was_restored: false,
-        lags: false,
+        needs_sync: false,
         lent_state: Default::default(),
         transfers: Default::default(),
         ephemeral: EphemeralWatch::load(parts.member_state.store.directory()),

@@ -35,7 +35,7 @@ impl DuplicateGuard {
         self.check = CopyCheck::new(config, store.clone(), static_members(config), endpoints).map(Arc::new);
         self.has_yielded = false;
         let Some(check) = self.check.as_ref().filter(|check| check.is_new_boot()) else { return Ok(()) };
-        let presence = check.ask(0).await;
+        let presence = check.query_presence(0).await;
         self.newest_epoch = presence.newest_epoch;
         self.has_yielded = presence.running_at.is_some();
         presence.running_at.map_or(Ok(()), |other| Err(check.refusal(other)))
@@ -63,7 +63,7 @@ impl DuplicateGuard {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let is_alone = !view.view.load().members.iter().any(|member| member.state.is_reachable());
                 if let Some(check) = check.as_ref().filter(|_| is_alone) {
-                    let presence = check.ask(boot_epoch).await;
+                    let presence = check.query_presence(boot_epoch).await;
                     if presence.newest_epoch > boot_epoch {
                         return presence;
                     }
@@ -77,7 +77,7 @@ impl DuplicateGuard {
         self.newest_epoch = presence.newest_epoch;
         let Some((check, other)) = self.check.as_ref().zip(presence.running_at) else { return Ok(()) };
         if check.has_moved() || self.reclaimed_at.is_some_and(|at| at.elapsed() < RECLAIM_GAP) {
-            check.unsave();
+            check.undo_save();
             self.has_yielded = true;
             return Err(check.refusal(other));
         }
@@ -93,7 +93,7 @@ impl DuplicateGuard {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let Some(check) = check.as_ref().filter(|_| is_waiting()) else { return std::future::pending().await };
-                if check.ask(0).await.running_at.is_none() && !check.has_moved() && is_waiting() {
+                if check.query_presence(0).await.running_at.is_none() && !check.has_moved() && is_waiting() {
                     return;
                 }
             }

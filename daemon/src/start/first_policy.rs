@@ -64,7 +64,7 @@ fn saved_services(
         return Default::default();
     };
     let (name, prefixes) = (&config.node.name, &config.node.prefixes);
-    registry.follow_host(&host_addresses(prefixes), prefixes);
+    registry.update_host_addresses(&host_addresses(prefixes), prefixes);
     let granted = own.and_then(|own| own.labels.get(SERVICES_LABEL));
     let catalogue = registry.first_catalogue(name, granted.map(String::as_str));
     let served = registry.served(&catalogue, name);

@@ -28,13 +28,13 @@ use crate::take_over::{
 };
 
 /// How long a predecessor waits for a moment without requests. After that, those under way are finished and new ones wait.
-const QUIET_WITHIN: Duration = Duration::from_secs(3);
+const IDLE_WAIT: Duration = Duration::from_secs(3);
 
 /// Gets the locks, from a predecessor if there is one. Returns its offer, and leaves a handle to it in `failure_reporter`.
 ///
 /// # Errors
 /// When another daemon keeps the host.
-pub(super) async fn claim(
+pub(super) async fn acquire_locks(
     config: &Config,
     (arrival, after_hand_over): (LaunchMode, AfterHandOver),
     descriptors: &DescriptorStore,
@@ -136,7 +136,7 @@ fn handshake_path_to(host: HostId, view: &ClusterView) -> HandshakePath {
 }
 
 /// The members that data probes come back from.
-pub(super) fn reached(parts: &MemberParts) -> Vec<HostId> {
+pub(super) fn reachable_members(parts: &MemberParts) -> Vec<HostId> {
     let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().state() == DataPathState::Up);
     peers.filter_map(|peer| if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None }).collect()
 }
@@ -147,7 +147,7 @@ pub(super) async fn hand_over_running(
     mut running: RunningMember,
     (mut successor, version): (Successor, u16),
 ) -> Result<NextState, Box<RunningMember>> {
-    let _ = tokio::time::timeout(QUIET_WITHIN, process.server.quiet()).await;
+    let _ = tokio::time::timeout(IDLE_WAIT, process.server.wait_until_idle()).await;
     let (parts, path) = (Arc::clone(&running.parts), Arc::clone(&running.parts.packet_path));
     running.stop_writers(ShutdownMode::Graceful).await;
     running.threads.stop_saving().await;
@@ -166,7 +166,7 @@ pub(super) async fn hand_over_running(
     let source = HandOverSource { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
     let sockets = (&*process.descriptors, &*process.server);
     let (take_back_state, served) =
-        successor.serve((version, run, reached(&parts)), source, sockets, &mut process.signals).await;
+        successor.serve((version, run, reachable_members(&parts)), source, sockets, &mut process.signals).await;
     let end_sibling = || path.shared.sibling.swap(None).inspect(|sibling| sibling.close());
     let Some(take_back_state) = take_back_state else {
         successor.terminate(&served.err().unwrap_or_else(|| failure("the hand-over failed", "it ended early"))).await;
@@ -197,11 +197,12 @@ pub(super) async fn hand_over_stopped(
     process: &mut ProcessState,
     mut successor: Successor,
     why: String,
-    reached: Vec<HostId>,
+    reachable_members: Vec<HostId>,
 ) -> NextState {
     process.events.info("take-over", None, format!("this daemon stops before its successor starts: {why}"));
-    let outcome =
-        successor.replace_stopped(why, reached, (&process.descriptors, &process.server), &mut process.signals).await;
+    let outcome = successor
+        .replace_stopped(why, reachable_members, (&process.descriptors, &process.server), &mut process.signals)
+        .await;
     after(outcome, &successor)
 }
 

@@ -110,7 +110,7 @@ pub(super) async fn serve(process: &mut ProcessState, config: Config) -> Result<
     if let (StopReason::Signal, Some(probation)) = (&end, process.on_probation()) {
         let _ = tokio::time::timeout(COMMITTED_WITHIN, probation.committed()).await;
     }
-    let reached = hand_over::reached(&parts);
+    let reached = hand_over::reachable_members(&parts);
     stop(process, running, plumbing_thread, &end).await;
     process.text.clone_from(&parts.settings.file_text.lock());
     Ok(match end {
@@ -158,7 +158,7 @@ async fn stop(process: &ProcessState, running: RunningMember, plumbing_thread: J
     };
     // The predecessor of a daemon on probation takes the host back.
     let announce_stop = |driver: Driver| {
-        if process.on_probation().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
+        if process.on_probation().is_some() && !has_left { drop(driver.stop_silently()) } else { driver.leave() }
     };
     let threads = running.stop(how, announce_stop).await;
     process.descriptors.close_members();

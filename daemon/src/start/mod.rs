@@ -52,7 +52,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(900);
 const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(15);
 const TAKE_BACK_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a daemon does about another one that runs.
+/// A starting daemon's response to another one that already runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaunchMode {
     /// It fails.
@@ -161,7 +161,7 @@ pub fn run(config_path: &Path, mode: LaunchMode, after_hand_over: AfterHandOver)
     if let Some(predecessor) = predecessor.or_else(unasked) {
         // It carries on, and a rollout stops here.
         report_failure(&predecessor, &error);
-    } else if let Some(text) = last_good::instead_of(config_path, &error) {
+    } else if let Some(text) = last_good::fallback_text(config_path, &error) {
         eprintln!("warning: starting with the last good settings, because of this\n{error}");
         return load_and_serve((config_path, text), (mode, after_hand_over), &mut None);
     }
@@ -196,7 +196,7 @@ fn load_and_serve(
         loop {
             let descriptors = Arc::new(DescriptorStore::default());
             let offered = tokio::select! {
-                offered = hand_over::claim(&config, (mode, after_hand_over), &descriptors, predecessor) => offered?,
+                offered = hand_over::acquire_locks(&config, (mode, after_hand_over), &descriptors, predecessor) => offered?,
                 () = signals.stop() => return Ok(()),
             };
             let server = ControlServer::bind(

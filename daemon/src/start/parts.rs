@@ -139,7 +139,7 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
         }),
         policy_state: Arc::new(ClusterPolicyState {
             state: ArcSwap::from_pointee(policy),
-            heard: Default::default(),
+            member_statuses: Default::default(),
             names: Arc::new(rule_names),
         }),
         service_state: Arc::new(ServiceState {

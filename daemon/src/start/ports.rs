@@ -26,7 +26,7 @@ pub(super) struct PacketPorts {
     pub(super) device: DeviceConfig,
     pub(super) queues: Vec<TunQueue>,
     pub(super) sockets: UnderlaySockets,
-    pub(super) found: HostAtStart,
+    pub(super) host_at_start: HostAtStart,
 }
 
 impl PacketPorts {
@@ -42,9 +42,9 @@ impl PacketPorts {
             return Err(device_error(DeviceError::Busy { name: device.name }));
         }
         // Containers may be attached already, so an earlier run's plumbing stays even if this start fails.
-        let found =
+        let host_at_start =
             if overlay_forwarder::device::exists(&device.name) { HostAtStart::Plumbed } else { HostAtStart::Bare };
-        Ok(Self { queues: vec![open_queue(&device, 0, descriptors)?], device, sockets, found })
+        Ok(Self { queues: vec![open_queue(&device, 0, descriptors)?], device, sockets, host_at_start })
     }
 
     /// Opens those of further workers, up to this number.
@@ -59,7 +59,7 @@ impl PacketPorts {
                 .sockets
                 .add_worker(config, descriptors)
                 .and_then(|()| open_queue(&self.device, index, descriptors));
-            let queue = queue.inspect_err(|_| remove_device(&self.queues[0], self.found))?;
+            let queue = queue.inspect_err(|_| remove_device(&self.queues[0], self.host_at_start))?;
             self.queues.push(queue);
         }
         // Only with the final number, because a predecessor may be receiving on these sockets.
@@ -91,8 +91,8 @@ fn open_queue(device: &DeviceConfig, index: usize, descriptors: &DescriptorStore
 }
 
 /// After a failed start, lets a new device disappear when its last queue is closed.
-pub(super) fn remove_device(queue: &TunQueue, found: HostAtStart) {
-    if found == HostAtStart::Bare
+pub(super) fn remove_device(queue: &TunQueue, host_at_start: HostAtStart) {
+    if host_at_start == HostAtStart::Bare
         && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
     {
         tracing::warn!(cause = %error, "the TUN device stays");

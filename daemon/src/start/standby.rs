@@ -205,7 +205,7 @@ impl StandbyHandler {
         if new.role == MembershipMode::Static {
             let next = "choose another overlay.pool, the same on all hosts, and reload again; or restart overlayd, which takes this \
                         one, where nobody there needs to reach this host; nothing was changed";
-            leaves_host_networks(&new, next).await.inspect_err(|_| *text = before)?;
+            check_host_network_overlap(&new, next).await.inspect_err(|_| *text = before)?;
         }
         if new.role != MembershipMode::Standby {
             // A full channel means that the signal is already pending.
@@ -276,13 +276,13 @@ impl StandbyHandler {
              every host; nothing was changed",
             self.config_path.display()
         );
-        leaves_services(&config, &saved.pool, &next)?;
+        check_service_overlap(&config, &saved.pool, &next)?;
         let config = self.check(&text, &saved)?;
         check_encapsulation(&saved, &config)?;
         if !request.force {
             let next = "choose another --pool, one that no network of your hosts uses; or add --force, where nobody there needs to \
                         reach this host; nothing was changed";
-            leaves_host_networks(&config, next).await?;
+            check_host_network_overlap(&config, next).await?;
         }
         // Save the issuer first: without its authority, the cluster could not be extended.
         self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
@@ -298,12 +298,12 @@ impl StandbyHandler {
         let (saved, issuer) = restore(request, labels, &identity, &name).await?;
 
         let next = format!("write the cluster's `cidr` under [services] in {}", self.config_path.display());
-        leaves_services(&config, &saved.pool, &next)?;
+        check_service_overlap(&config, &saved.pool, &next)?;
         let config = self.check(&text, &saved)?;
         check_encapsulation(&saved, &config)?;
         if !is_forced {
             let next = "give that network other addresses, or add --force if nobody there needs to reach this host";
-            leaves_host_networks(&config, next).await?;
+            check_host_network_overlap(&config, next).await?;
         }
 
         self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
@@ -336,7 +336,7 @@ impl StandbyHandler {
              the same token",
             self.config_path.display()
         );
-        leaves_services(&config, &saved.pool, &next)?;
+        check_service_overlap(&config, &saved.pool, &next)?;
         let config = self.check(&text, &saved)?;
         if overlap == OverlapPolicy::Refuse {
             let next = format!(
@@ -345,7 +345,7 @@ impl StandbyHandler {
                  is not to join, `overlayctl node rm {}` there frees it in 31 days",
                 config.node.name
             );
-            leaves_host_networks(&config, &next).await?;
+            check_host_network_overlap(&config, &next).await?;
         }
         self.become_member(saved, &identity).await
     }
@@ -408,7 +408,7 @@ fn check_encapsulation(saved: &SavedMembership, config: &Config) -> Result<(), A
 }
 
 /// Refuses a pool that overlaps the virtual addresses of services, which have a range even if no file names one.
-fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), ApiError> {
+fn check_service_overlap(config: &Config, pool: &[Prefix], next: &str) -> Result<(), ApiError> {
     for range in &config.services.cidr {
         if let Some(pool) = pool.iter().find(|pool| pool.overlaps(range)) {
             let what = format!("the pool {pool} overlaps {range}, where services get their addresses");
@@ -419,7 +419,7 @@ fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), A
 }
 
 /// Refuses a pool that overlaps one of this host's networks. Joining would cut that network off, and perhaps the caller too.
-async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiError> {
+async fn check_host_network_overlap(config: &Config, next: &str) -> Result<(), ApiError> {
     let networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await.map_err(ApiError::from)?;
     refuse_overlap(config, &networks, next)
 }

@@ -98,13 +98,13 @@ struct WriterTasks {
     others: Vec<task::JoinHandle<()>>,
 }
 
-/// What is left of a member whose successor carries the packets.
+/// The remaining parts of a member whose successor carries the packets.
 pub(super) struct RetiredMember {
     parts: Arc<MemberParts>,
     threads: PacketThreads,
     names: DnsThread,
     streams: StreamThread,
-    neighbours: Option<ElectionThreads>,
+    election_threads: Option<ElectionThreads>,
 }
 
 impl RunningMember {
@@ -278,10 +278,16 @@ impl RunningMember {
 
     /// Stops gossip and the fast path after the switch. DNS queries and ARP requests are still answered, and streams carry on.
     pub(super) async fn retire(mut self) -> RetiredMember {
-        let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
+        let election_threads = self.stop_driver().await.and_then(Driver::stop_silently);
         self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
         self.streams.shutdown.send_replace(ShutdownMode::Graceful);
-        RetiredMember { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
+        RetiredMember {
+            parts: self.parts,
+            threads: self.threads,
+            names: self.names,
+            streams: self.streams,
+            election_threads,
+        }
     }
 }
 
@@ -289,7 +295,7 @@ impl RetiredMember {
     /// Leaves new DNS queries and ARP requests to the successor.
     pub(super) fn stop_answering(&mut self) {
         self.names.shutdown.send_replace(ShutdownMode::Graceful);
-        self.neighbours = None;
+        self.election_threads = None;
     }
 
     /// Ends all threads. After a commit it waits for the DNS queries under way; otherwise those finish beside the next start.

@@ -42,7 +42,7 @@ pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now:
 #[derive(Debug)]
 pub(crate) struct ClusterPolicyState {
     pub(crate) state: ArcSwap<PolicyState>,
-    pub(crate) heard: ArcSwap<PolicyStatuses>,
+    pub(crate) member_statuses: ArcSwap<PolicyStatuses>,
     pub(crate) names: Arc<RuleNames>,
 }
 

@@ -1,4 +1,4 @@
-//! The state that the driver, the thread of the streams and `status` share.
+//! The state of streams (WebSockets that carry datagrams where UDP is blocked), shared by the driver, their thread and `status`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ pub(crate) struct StreamTable {
 pub(crate) struct StreamGuard<'a>(&'a StreamTable, StreamId);
 
 impl StreamTable {
-    pub(crate) fn enter(&self, stream: StreamId, end: StreamEnd) -> StreamGuard<'_> {
+    pub(crate) fn register(&self, stream: StreamId, end: StreamEnd) -> StreamGuard<'_> {
         self.open.lock().insert(stream, end);
         StreamGuard(self, stream)
     }

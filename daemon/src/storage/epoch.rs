@@ -14,7 +14,7 @@ const VERSION: &str = "v1";
 const MAX_BYTES: u64 = 4096;
 
 /// The step between epochs when the clock has not advanced. It exceeds the number of record changes in one run.
-const AHEAD: u64 = 1 << 20;
+const EPOCH_STEP: u64 = 1 << 20;
 
 /// The boot epoch of a run.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, Api
     }
     // Records of the last run may have versions far above its epoch. Where the clock went back, this run's must be above those too, or members
     // would hold on to keys that are gone.
-    let value = if clock_ms > last { clock_ms } else { last.saturating_add(AHEAD) };
+    let value = if clock_ms > last { clock_ms } else { last.saturating_add(EPOCH_STEP) };
     match save_boot_epoch(state_dir, value) {
         // The next start would draw the same number.
         Err(error) if clock_ms <= last => Err(error),
@@ -106,10 +106,10 @@ mod tests {
     fn epoch_grows_also_over_damage_and_is_refused_when_newer() {
         let directory = tempfile::tempdir().expect("a directory");
         let (first, second) = (drawn(directory.path(), NOW), drawn(directory.path(), NOW));
-        assert_eq!((first, second), (NOW, NOW + AHEAD));
+        assert_eq!((first, second), (NOW, NOW + EPOCH_STEP));
         let path = directory.path().join(FILE);
         std::fs::write(&path, format!("{VERSION} {}\n", u64::MAX / 2)).expect("writable");
-        assert_eq!(drawn(directory.path(), NOW), u64::MAX / 2 + AHEAD, "a far epoch");
+        assert_eq!(drawn(directory.path(), NOW), u64::MAX / 2 + EPOCH_STEP, "a far epoch");
         std::fs::write(&path, "\0\0").expect("writable");
         assert_eq!(drawn(directory.path(), NOW), NOW, "a torn file");
         std::fs::write(&path, "v2 7\n").expect("writable");
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(next_boot_epoch(directory.path(), NOW).expect_err("nothing orders them").code, "IO");
         std::fs::remove_dir(&obstacle).expect("writable");
         save_boot_epoch(directory.path(), epoch.value).expect("the disk takes it again");
-        assert_eq!(drawn(directory.path(), NOW), NOW + 1 + AHEAD);
+        assert_eq!(drawn(directory.path(), NOW), NOW + 1 + EPOCH_STEP);
     }
 
     #[test]

@@ -22,14 +22,14 @@ use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 use crate::state::streams::{StreamEnd, StreamTable};
 
 /// The listener's request to open another stream, because a successor has taken over.
-const MOVE: &str = "move";
+const MOVE_REQUEST: &str = "move";
 const PING_EVERY: Duration = Duration::from_secs(3);
 /// A stream on which nothing arrives for this long is dead.
-const SILENCE: Duration = Duration::from_secs(10);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The queue towards the other end. It holds two runs of datagrams and a little more.
 const QUEUE_BYTES: usize = 512 << 10;
 /// The most datagrams that are written together.
-const BATCH: usize = 64;
+const MAX_BATCH: usize = 64;
 /// The messages and the time that a caller has until it is known.
 const UNKNOWN_CALLER_MESSAGES: u32 = 32;
 const UNKNOWN_CALLER_TIME: Duration = Duration::from_secs(20);
@@ -92,7 +92,7 @@ pub(super) async fn carry(
         udp.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, local.port))).await?;
         grow_receive_buffer(&udp, QUEUE_BYTES);
         udp.writable().await?;
-        let _entry = local.table.enter(StreamId(udp.local_addr()?.port()), end);
+        let _entry = local.table.register(StreamId(udp.local_addr()?.port()), end);
         let (mut sink, source) = socket.split();
         if let StreamRole::Caller(_) = side {
             sink.send(Message::binary(hello(local.host))).await.map_err(io::Error::other)?;
@@ -133,11 +133,11 @@ async fn send<T>(
             }
             shutdown = wait_for_shutdown(&local.shutdown), if may_move => {
                 may_move = false;
-                if shutdown == ShutdownMode::Graceful { Message::text(MOVE) } else { continue }
+                if shutdown == ShutdownMode::Graceful { Message::text(MOVE_REQUEST) } else { continue }
             }
         };
         let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));
-        for message in [first].into_iter().chain(waiting.take(BATCH).map(Message::binary)) {
+        for message in [first].into_iter().chain(waiting.take(MAX_BATCH).map(Message::binary)) {
             if let Message::Binary(bytes) = &message
                 && let Ok(Envelope::Sealed { tag, .. }) = Envelope::parse(bytes)
             {
@@ -157,7 +157,8 @@ async fn receive<T>(
 ) -> io::Result<T> {
     let (opened, mut messages) = (Instant::now(), 0_u32);
     loop {
-        let next = timeout(SILENCE, source.next()).await.map_err(|_| io::Error::other("it has stopped responding"))?;
+        let next =
+            timeout(SILENCE_TIMEOUT, source.next()).await.map_err(|_| io::Error::other("it has stopped responding"))?;
         let is_cut = |error: &Error| matches!(error, Error::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
         let next = next.filter(|next| !next.as_ref().is_err_and(is_cut));
         let message = next.ok_or_else(|| io::Error::other("the other end has closed it"))?.map_err(io::Error::other)?;
@@ -173,7 +174,7 @@ async fn receive<T>(
             Message::Binary(bytes) if bytes.first() == Some(&HELLO) && messages > 1 => {}
             // A datagram that cannot be sent is lost, as any may be.
             Message::Binary(bytes) => _ = udp.send(&bytes).await,
-            Message::Text(text) if text == MOVE => progress.asked_to_move.notify_one(),
+            Message::Text(text) if text == MOVE_REQUEST => progress.asked_to_move.notify_one(),
             _ => {}
         }
     }

@@ -17,7 +17,7 @@ use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 use crate::state::streams::StreamEnd;
 
 /// The first and the longest pause before a listener's addresses are tried again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(16));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(16));
 /// How long a stream stays open when it is no longer needed here, so that the other end can leave it too.
 const LINGER: Duration = Duration::from_secs(5);
 /// A stream that has lasted this long is opened again at once.
@@ -54,7 +54,7 @@ pub(super) async fn keep_streams(local: Arc<StreamContext>) {
 
 /// Calls one listener again and again: at each of its addresses, through the proxy first and then without it.
 async fn keep_stream(desired: TargetKey, local: Arc<StreamContext>) {
-    let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
+    let (mut streams, mut pause) = (JoinSet::new(), BACKOFF.0);
     loop {
         let orders = local.table.orders.borrow().clone();
         let is_retired = *local.shutdown.borrow() != ShutdownMode::NotRequested;
@@ -86,10 +86,10 @@ async fn keep_stream(desired: TargetKey, local: Arc<StreamContext>) {
             tokio::select! {
                 () = ended => {}
                 // The old daemon may exit within a second.
-                () = progress.asked_to_move.notified() => pause = PAUSE.0,
+                () = progress.asked_to_move.notified() => pause = BACKOFF.0,
             }
             if opened.elapsed() >= STEADY_AFTER {
-                pause = PAUSE.0;
+                pause = BACKOFF.0;
             }
             // Only the last two stay, whatever the listener asks for.
             if streams.len() > 2 {
@@ -99,7 +99,7 @@ async fn keep_stream(desired: TargetKey, local: Arc<StreamContext>) {
         }
         // All callers of a listener lose it at the same moment.
         sleep(pause / 2 + pause * (OsRng.next_u32() % 64) / 64).await;
-        pause = (pause * 2).min(PAUSE.1);
+        pause = (pause * 2).min(BACKOFF.1);
     }
     streams.join_all().await;
 }

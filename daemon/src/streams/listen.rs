@@ -47,7 +47,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<StreamCon
         };
         callers.retain(|caller| !caller.task.is_finished());
         evict_unknown(&mut callers);
-        while let Some(at) = surplus(&Vec::from_iter(callers.iter().map(|caller| caller.progress.sealed()))) {
+        while let Some(at) = stream_to_evict(&Vec::from_iter(callers.iter().map(|caller| caller.progress.sealed()))) {
             callers.remove(at).task.abort();
         }
         let (acceptor, local, progress) = (acceptor.clone(), Arc::clone(&local), Arc::<StreamProgress>::default());
@@ -75,7 +75,7 @@ fn evict_unknown(callers: &mut Vec<AcceptedStream>) {
 }
 
 /// The stream that has to end: the least recently used of a member beyond its share, or of the largest users if there is no room.
-fn surplus(streams: &[Option<LastSealed>]) -> Option<usize> {
+fn stream_to_evict(streams: &[Option<LastSealed>]) -> Option<usize> {
     let mut counts: HashMap<[u8; 8], usize> = HashMap::new();
     for sealed in streams.iter().flatten() {
         *counts.entry(sealed.tag).or_default() += 1;
@@ -97,11 +97,11 @@ mod tests {
         let stream = |member: usize| Some(LastSealed { tag: (member as u64).to_be_bytes(), at: Instant::now() });
         let mut streams = vec![stream(1), None];
         streams.extend([stream(2); MAX_PER_MEMBER]);
-        assert_eq!(surplus(&streams), None);
+        assert_eq!(stream_to_evict(&streams), None);
         streams.push(stream(2));
-        assert_eq!(surplus(&streams), Some(2));
+        assert_eq!(stream_to_evict(&streams), Some(2));
 
         let full = Vec::from_iter((1..MAX_STREAMS).chain([7]).map(stream));
-        assert_eq!(surplus(&full), Some(6));
+        assert_eq!(stream_to_evict(&full), Some(6));
     }
 }

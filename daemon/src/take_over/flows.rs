@@ -13,7 +13,7 @@ use crate::state::packet_path::PacketPath;
 /// The size at which a frame of flows is sent. The successor inserts one while the predecessor gathers the next.
 const FRAME_BYTES: usize = 32 << 10;
 /// The most learned names that are sent while no packet passes. A larger table follows just after the switch.
-pub(super) const FEW_NAMES: usize = 1000;
+pub(super) const MAX_NAMES_AT_SWITCH: usize = 1000;
 
 /// The predecessor's side. Dropping it gives the copy up.
 pub(super) struct FlowCopy<'a> {

@@ -1,4 +1,5 @@
-//! The running daemon's side: it hands the host over, watches its successor's probation, and takes the host back if that fails.
+//! The running daemon's side of a take-over: it hands the host over to its successor, watches the successor's probation,
+//! and takes the host back if it fails.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use sd_notify::NotifyState;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::flows::{FEW_NAMES, FlowCopy};
+use super::flows::{FlowCopy, MAX_NAMES_AT_SWITCH};
 use super::link::{HandOverError, HandOverLink, STEP_WITHIN};
 use super::listener::HandOverClient;
 use super::message::{HandOverHello, HandOverMessage, HandOverMode, HandOverOffer, RunConstants, common_version};
@@ -24,7 +25,7 @@ use super::successor::{CONNECTION, SIBLING};
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::changes::saved_driver::{SaveReason, SavedDriver};
 use crate::control_socket::ControlServer;
-use crate::edge::EdgeTerms;
+use crate::edge::AnnouncedAddresses;
 use crate::health::events::EventLog;
 use crate::process::descriptors::DescriptorStore;
 use crate::process::signals::{Signals, notify};
@@ -38,13 +39,13 @@ const PREPARED_WITHIN: Duration = Duration::from_secs(45);
 /// How long it may take for a whole start, while no daemon carries packets.
 const STARTED_WITHIN: Duration = Duration::from_secs(15);
 /// The longest that a whole take-over lasts, with the requests that are finished first.
-const OVER_WITHIN: Duration = Duration::from_secs(150);
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long a successor on probation may be silent. It reports twice a second.
-const SILENCE: Duration = Duration::from_secs(4);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A predecessor that is told to stop opens its sessions' datagrams at least this long after the switch.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// How long a successor that has failed may take to let go of the host.
-const GONE_WITHIN: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A daemon that wants to take over.
 #[derive(Debug)]
@@ -83,12 +84,12 @@ pub(crate) enum ProbationOutcome {
     TakenBack,
 }
 
-/// What a daemon that takes the host back knows of the run that has ended.
+/// The state of the run that has ended, for a daemon that takes the host back.
 #[derive(Debug, Default)]
 pub(crate) struct TakeBackState {
     /// The next boot epoch must be above the versions of the successor's records.
     pub(crate) least_epoch: u64,
-    pub(crate) terms: EdgeTerms,
+    pub(crate) announced: AnnouncedAddresses,
 }
 
 /// The parts that the predecessor answers from.
@@ -127,7 +128,7 @@ impl Successor {
         let (upgrades, events, child) = (Arc::clone(upgrades), events.clone(), caller.pid.filter(|_| is_child));
         let mut _watchdog_task = JoinSet::new();
         _watchdog_task.spawn(async {
-            for _ in 0..OVER_WITHIN.as_secs() {
+            for _ in 0..TAKE_OVER_TIMEOUT.as_secs() {
                 notify(&[NotifyState::Watchdog]);
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -156,7 +157,7 @@ impl Successor {
             let next = "correct the configuration; `overlayctl leave` takes a host out of its cluster";
             return Err(ApiError::new(Code::TakeOver, "a successor was refused", why, next));
         };
-        Ok(match (common_version(self.hello.versions), shared_settings.obstacle(own)) {
+        Ok(match (common_version(self.hello.versions), shared_settings.incompatibility(own)) {
             (Some(version), None) => HandOverPlan::SideBySide(version),
             (None, _) => {
                 HandOverPlan::StopFirst("the two releases have no version of the hand-over in common".to_owned())
@@ -229,11 +230,11 @@ impl Successor {
         (descriptors, server): (&DescriptorStore, &ControlServer),
         sibling: Option<OwnedFd>,
     ) -> Result<(), ApiError> {
-        const WHAT: &str = "the successor could not be given the descriptors";
-        let mut all = descriptors.copies().map_err(|error| failure(WHAT, error))?;
+        const ERROR_SUMMARY: &str = "the successor could not be given the descriptors";
+        let mut all = descriptors.copies().map_err(|error| failure(ERROR_SUMMARY, error))?;
         all.extend(sibling.map(|end| (SIBLING.to_owned(), end)));
         for connection in server.idle.lock().iter() {
-            all.push((CONNECTION.to_owned(), connection.try_clone().map_err(|error| failure(WHAT, error))?));
+            all.push((CONNECTION.to_owned(), connection.try_clone().map_err(|error| failure(ERROR_SUMMARY, error))?));
         }
         let (software, state_formats) = (crate::process::release::software(), crate::storage::STATE_FORMATS);
         let (link, offer) = (
@@ -241,14 +242,15 @@ impl Successor {
             HandOverMessage::Offer(HandOverOffer { software, state_formats, reached, handing }),
         );
         let sent = spawn_blocking(move || link.send_descriptors(&all).and_then(|()| link.send(&offer))).await;
-        sent.map_err(|error| failure(WHAT, error))?.map_err(|error| error.to_api(WHAT))
+        sent.map_err(|error| failure(ERROR_SUMMARY, error))?.map_err(|error| error.to_api(ERROR_SUMMARY))
     }
 
     /// Watches the probation to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the probation early.
     pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> ProbationOutcome {
         let mut on_proof = Some(on_proof);
         let error = 'trial: loop {
-            let (link, timeout) = (Arc::clone(&self.link), self.running_since.map_or(STARTED_WITHIN, |_| SILENCE));
+            let (link, timeout) =
+                (Arc::clone(&self.link), self.running_since.map_or(STARTED_WITHIN, |_| SILENCE_TIMEOUT));
             let mut next = spawn_blocking(move || link.receive_message(timeout));
             let received = loop {
                 tokio::select! {
@@ -266,10 +268,10 @@ impl Successor {
                 Err(error) => break 'trial error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
-            if self.is_proven && lasted >= PROBATION || self.must_stop && lasted >= DRAIN {
+            if self.is_proven && lasted >= PROBATION || self.must_stop && lasted >= DRAIN_TIME {
                 return self.commit();
             }
-            if lasted > PROVEN_WITHIN_AFTER_RESTART + SILENCE {
+            if lasted > PROVEN_WITHIN_AFTER_RESTART + SILENCE_TIMEOUT {
                 break failure("the successor failed its probation", "it did not say that it reaches the members");
             }
         };
@@ -297,7 +299,7 @@ impl Successor {
     pub(crate) async fn terminate(&self, error: &ApiError) {
         report(&self.link, error, &self.upgrades, &self.events);
         // It ends by itself unless it hangs. One in another container cannot be killed, and ends as soon as it wakes.
-        let deadline = Instant::now() + GONE_WITHIN;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         while !self.link.is_closed() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -342,15 +344,16 @@ impl HandOverSource {
                 _ => return Err(HandOverError::unexpected_message()),
             }
         }
-        let take_back_state = take_back_state.insert(TakeBackState { least_epoch, terms: EdgeTerms::new() });
+        let take_back_state =
+            take_back_state.insert(TakeBackState { least_epoch, announced: AnnouncedAddresses::new() });
         if !path.workers.hand_over(STEP_WITHIN) {
             return Err(HandOverError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
         }
-        let sent = copy.send(link, FEW_NAMES);
+        let sent = copy.send(link, MAX_NAMES_AT_SWITCH);
         // Another handshake would move its peer back.
         let _ = path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STEP_WITHIN);
         let state = self.save(SaveReason::Last)?;
-        take_back_state.terms = crate::driver::terms(&state.elections, Instant::now());
+        take_back_state.announced = crate::driver::terms(&state.elections, Instant::now());
         sent?;
         link.send(&HandOverMessage::State(state))?;
         copy.send(link, usize::MAX)

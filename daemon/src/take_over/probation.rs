@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::link::{HandOverError, HandOverLink};
 use super::message::HandOverMessage;
-use super::successor::{ReceivedOffer, reaches_fewer};
+use super::successor::{ReceivedOffer, unreached_members_error};
 use crate::process::descriptors::DescriptorStore;
 use crate::process::signals::IS_MAIN_PROCESS;
 use crate::process::upgrades::{Upgrades, failure};
@@ -143,7 +143,7 @@ impl Probation {
             }
             if Instant::now() >= deadline {
                 let why = format!("no packet came back from {} within {} s", first_names(missed), within.as_secs());
-                return Err(reaches_fewer(why));
+                return Err(unreached_members_error(why));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

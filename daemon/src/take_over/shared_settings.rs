@@ -78,7 +78,7 @@ impl SharedHostSettings {
     }
 
     /// Why a successor with these settings cannot run beside a predecessor with `before`. Keys that only one of them knows do not count.
-    pub(super) fn obstacle(&self, before: &Self) -> Option<String> {
+    pub(super) fn incompatibility(&self, before: &Self) -> Option<String> {
         let differs = |(key, value): &(&String, &String)| before.settings.get(*key).is_some_and(|old| old != *value);
         let changed: Vec<&str> = self.settings.iter().filter(differs).map(|(key, _)| key.as_str()).collect();
         match changed[..] {

@@ -1,4 +1,5 @@
-//! The new daemon's side, up to the switch: it asks for the descriptors, the state and the flows, and makes its sessions.
+//! The new daemon's side of a take-over, up to the *switch*, at which it starts to carry the packets. It asks for the descriptors,
+//! the state and the flows, and makes its sessions.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -25,7 +26,7 @@ use super::message::{HandOverHello, HandOverMessage, HandOverMode, HandOverOffer
 use super::shared_settings::SharedHostSettings;
 use crate::changes::saved_driver::{SavedDriver, SavedPeerState};
 use crate::process::descriptors::DescriptorStore;
-use crate::process::upgrades::{CHILD_MARK, failure, may_take_over, own_cgroups, own_pod};
+use crate::process::upgrades::{SUCCESSOR_ENV, failure, may_take_over, own_cgroups, own_pod};
 use crate::state::packet_path::PacketPath;
 
 /// The names of two kinds of descriptor that are not the daemon's to keep: the socket for packets, and a client of the control socket.
@@ -37,7 +38,7 @@ const OFFER_WITHIN: Duration = Duration::from_secs(100);
 /// Flows are copied again while a round brings more than this, which is about 200 flows, but at most this often.
 const SMALL_ROUND_BYTES: usize = 32 << 10;
 const MAX_ROUNDS: usize = 12;
-const WHAT: &str = "the running daemon did not hand over";
+const ERROR_SUMMARY: &str = "the running daemon did not hand over";
 
 /// The running daemon.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ pub(crate) struct Predecessor {
     pub(super) is_parent: bool,
 }
 
-/// What the predecessor has offered.
+/// The predecessor's offer.
 #[derive(Debug)]
 pub(crate) struct ReceivedOffer {
     pub(super) predecessor: Predecessor,
@@ -79,7 +80,7 @@ impl Predecessor {
     /// When this user may not ask, or the daemon is another user's.
     pub(crate) fn find(control_socket: &Path) -> Result<Option<Self>, ApiError> {
         let path = path_beside(control_socket);
-        let refusal = |why: String| ApiError::new(Code::Permission, WHAT, why, "run both as the same user");
+        let refusal = |why: String| ApiError::new(Code::Permission, ERROR_SUMMARY, why, "run both as the same user");
         let stream = match UnixStream::connect(&path) {
             Ok(stream) => stream,
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -88,12 +89,12 @@ impl Predecessor {
             Err(_) => return Ok(None),
         };
         // The owner has made the socket. `rustix` cannot return the peer's credentials if its process is in another container.
-        let uid = path.metadata().map_err(|error| failure(WHAT, error))?.uid();
+        let uid = path.metadata().map_err(|error| failure(ERROR_SUMMARY, error))?.uid();
         if !may_take_over(uid) {
             return Err(refusal(format!("user {uid} listens at {}", path.display())));
         }
-        let link = HandOverLink::new(stream).map_err(|error| failure(WHAT, error))?;
-        Ok(Some(Self { link: Arc::new(link), is_parent: std::env::var_os(CHILD_MARK).is_some() }))
+        let link = HandOverLink::new(stream).map_err(|error| failure(ERROR_SUMMARY, error))?;
+        Ok(Some(Self { link: Arc::new(link), is_parent: std::env::var_os(SUCCESSOR_ENV).is_some() }))
     }
 
     /// Asks for the hand-over, and takes the descriptors.
@@ -135,7 +136,7 @@ impl Predecessor {
                 let (link, sibling) = (Arc::clone(&self.link), Arc::new(SiblingConnection::new(end)));
                 (None, Some(InheritedRun { run: *run, link, sibling, peers: Vec::new() }))
             }
-            (HandOverMode::Running(..), _) => return Err(HandOverError::unexpected_message().to_api(WHAT)),
+            (HandOverMode::Running(..), _) => return Err(HandOverError::unexpected_message().to_api(ERROR_SUMMARY)),
         };
         Ok(ReceivedOffer {
             predecessor: self,
@@ -211,7 +212,7 @@ impl InheritedRun {
         if names.is_empty() {
             Ok(())
         } else {
-            Err(reaches_fewer(format!("no handshake was answered by {}", first_names(names))))
+            Err(unreached_members_error(format!("no handshake was answered by {}", first_names(names))))
         }
     }
 
@@ -277,7 +278,7 @@ fn receive_state(link: &HandOverLink) -> Result<SavedDriver, HandOverError> {
 }
 
 /// The error of a successor that misses members.
-pub(super) fn reaches_fewer(why: String) -> ApiError {
+pub(super) fn unreached_members_error(why: String) -> ApiError {
     let next =
         "try again, as those members may have failed just then; otherwise run `overlayctl config diff` and `doctor`";
     ApiError::new(Code::TakeOver, "the successor reaches fewer peers", why, next)
@@ -291,6 +292,6 @@ async fn on_link<T: Send + 'static>(
     let link = Arc::clone(link);
     spawn_blocking(move || steps(&link))
         .await
-        .map_err(|error| failure(WHAT, error))?
-        .map_err(|error| error.to_api(WHAT))
+        .map_err(|error| failure(ERROR_SUMMARY, error))?
+        .map_err(|error| error.to_api(ERROR_SUMMARY))
 }

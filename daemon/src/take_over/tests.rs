@@ -75,9 +75,9 @@ fn only_settings_that_both_know_and_fewer_workers_stand_in_the_way() {
         serde_json::from_str(&format!(r#"{{"settings":{{{settings}}},"workers":{workers}}}"#)).unwrap()
     };
     let before = shared_settings(r#""a":"1","b":"1""#, 2);
-    assert_eq!(shared_settings(r#""a":"1","c":"7""#, 3).obstacle(&before), None);
-    assert_eq!(shared_settings(r#""a":"2","b":"2""#, 2).obstacle(&before).unwrap(), "a, b have changed");
-    assert_eq!(shared_settings(r#""a":"1""#, 1).obstacle(&before).unwrap(), "there are fewer workers");
+    assert_eq!(shared_settings(r#""a":"1","c":"7""#, 3).incompatibility(&before), None);
+    assert_eq!(shared_settings(r#""a":"2","b":"2""#, 2).incompatibility(&before).unwrap(), "a, b have changed");
+    assert_eq!(shared_settings(r#""a":"1""#, 1).incompatibility(&before).unwrap(), "there are fewer workers");
 }
 
 /// A release must read the messages of its neighbours, and write nothing less.

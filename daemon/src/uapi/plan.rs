@@ -44,7 +44,7 @@ pub(super) struct InterfaceState {
     /// Whether our key is persistent, which foreign peers need.
     pub(super) has_key_file: bool,
     /// Members and peers of the file.
-    pub(super) fixed: Vec<ReadOnlyPeer>,
+    pub(super) read_only_peers: Vec<ReadOnlyPeer>,
     /// Names of members and peers of every kind.
     pub(super) names: BTreeSet<String>,
     /// The directory for preshared key files.
@@ -144,8 +144,10 @@ impl SetPlanner<'_> {
             // As the kernel does: a file shared by all hosts may name this one too.
             return Ok(());
         }
-        if let Some(fixed) = self.present.fixed.iter().find(|fixed| fixed.public_key == change.public_key) {
-            return self.fixed(change, fixed);
+        if let Some(read_only_peers) =
+            self.present.read_only_peers.iter().find(|read_only_peers| read_only_peers.public_key == change.public_key)
+        {
+            return self.read_only_peers(change, read_only_peers);
         }
         let index = self.plan.peers.iter().position(|peer| key_of(peer) == Some(change.public_key));
         if change.remove {
@@ -161,30 +163,35 @@ impl SetPlanner<'_> {
     }
 
     /// Refuses any actual change to a member or a peer of the configuration file.
-    fn fixed(&self, change: &PeerChange, fixed: &ReadOnlyPeer) -> Result<(), UapiRefusal> {
+    fn read_only_peers(&self, change: &PeerChange, read_only_peers: &ReadOnlyPeer) -> Result<(), UapiRefusal> {
         if change.remove && self.set.is_whole() {
             return Ok(());
         }
-        let preshared = || fixed.preshared_key_file.as_deref().and_then(self.read);
+        let preshared = || read_only_peers.preshared_key_file.as_deref().and_then(self.read);
         let differs = if change.remove {
             Some("removed")
-        } else if change.endpoint.is_some_and(|to| ![fixed.endpoint, fixed.configured_endpoint].contains(&Some(to))) {
+        } else if change
+            .endpoint
+            .is_some_and(|to| ![read_only_peers.endpoint, read_only_peers.configured_endpoint].contains(&Some(to)))
+        {
             Some("moved to another endpoint")
-        } else if change.keepalive.is_some_and(|seconds| seconds != fixed.keepalive) {
+        } else if change.keepalive.is_some_and(|seconds| seconds != read_only_peers.keepalive) {
             Some("given another keepalive interval")
         } else if change.preshared_key.as_ref().is_some_and(|key| **key != *preshared().unwrap_or_default()) {
             Some("given another preshared key")
         } else {
-            let mut subnets = if change.replace_allowed_ips { Vec::new() } else { fixed.subnets.clone() };
+            let mut subnets = if change.replace_allowed_ips { Vec::new() } else { read_only_peers.subnets.clone() };
             apply(&mut subnets, &change.allowed_ips);
             let (requested, have): (BTreeSet<&Prefix>, BTreeSet<&Prefix>) =
-                (subnets.iter().collect(), fixed.subnets.iter().collect());
+                (subnets.iter().collect(), read_only_peers.subnets.iter().collect());
             // A peer that is named without any detail is not meant to lose its prefixes.
             (requested != have && !change.allowed_ips.is_empty()).then_some("given other prefixes")
         };
         match differs {
             None => Ok(()),
-            Some(how) => Err(not_permitted(format!("{} cannot be {how} here", fixed.name), fixed.instead)),
+            Some(how) => {
+                Err(not_permitted(format!("{} cannot be {how} here", read_only_peers.name), read_only_peers.instead))
+            }
         }
     }
 
@@ -230,7 +237,9 @@ impl SetPlanner<'_> {
     fn change(&mut self, index: usize, change: &PeerChange) -> Result<(), UapiRefusal> {
         for allowed in &change.allowed_ips {
             let AllowedIpChange::Add(prefix) = allowed else { continue };
-            if let Some(owner) = self.present.fixed.iter().find(|fixed| fixed.subnets.contains(prefix)) {
+            if let Some(owner) =
+                self.present.read_only_peers.iter().find(|read_only_peers| read_only_peers.subnets.contains(prefix))
+            {
                 let what = format!("{prefix} belongs to {}", owner.name);
                 return Err(not_permitted(what, "choose another prefix, or remove it there first"));
             }

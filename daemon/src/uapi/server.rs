@@ -1,4 +1,4 @@
-//! The socket and its connections.
+//! The server of the socket that `wg` talks to.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;

@@ -129,14 +129,15 @@ impl WgDevice {
     }
 
     fn present(&self, config: &Config, layer: &overlay_config::CliLayer) -> InterfaceState {
-        let mut fixed: Vec<ReadOnlyPeer> = self.members().into_iter().map(|(fixed, _)| fixed).collect();
+        let mut read_only_peers: Vec<ReadOnlyPeer> =
+            self.members().into_iter().map(|(read_only_peers, _)| read_only_peers).collect();
         for peer in config.peers.iter().filter(|peer| !layer.peers.iter().any(|own| own.name == peer.name)) {
             let ForeignKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } = &peer.kind
             else {
                 continue;
             };
             let running = self.peer_table.find_peer(&TunnelPeerKind::ForeignWireguard(public_key.0));
-            fixed.push(ReadOnlyPeer {
+            read_only_peers.push(ReadOnlyPeer {
                 name: peer.name.clone(),
                 public_key: public_key.0,
                 endpoint: current_endpoint(running.as_deref()),
@@ -153,7 +154,7 @@ impl WgDevice {
             listen_port: config.overlay.listen_port,
             fwmark: config.plumbing.mark_socket,
             has_key_file: config.overlay.private_key_file.is_some(),
-            fixed,
+            read_only_peers,
             names: names.chain([&config.node.name]).cloned().collect(),
             directory: config.paths.state_dir.join(SECRETS),
         }

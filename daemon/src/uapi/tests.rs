@@ -50,7 +50,7 @@ fn present() -> InterfaceState {
         listen_port: 51821,
         fwmark: 0x200,
         has_key_file: true,
-        fixed: vec![member],
+        read_only_peers: vec![member],
         names: BTreeSet::from(["h2".to_owned()]),
         directory: "/secrets".into(),
     }

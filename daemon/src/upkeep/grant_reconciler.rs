@@ -144,7 +144,7 @@ impl GrantReconciler {
 
         if let Some(difference) = due.iter().find(|difference| remedy(difference) == GrantRemedy::Record) {
             let RegrantRequest { member, prefix, .. } = difference.request;
-            let edits = table.record(member, prefix, &requests.held_by(member)?.grants);
+            let edits = table.record(member, prefix, &requests.certificate_of(member)?.grants);
             requests.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await?;
 
             let cause = "an issuer of an older release has changed it in the certificate";
@@ -210,7 +210,7 @@ impl GrantReconciler {
     async fn regrant_for(&self, requester: HostId, request: RegrantRequest) -> Result<(), ApiError> {
         let requests = &self.member_requests;
         let transaction = requests.writer.begin().await?;
-        let earlier = requests.held_by(request.member)?;
+        let earlier = requests.certificate_of(request.member)?;
         if earlier.serial != request.serial {
             return Ok(());
         }

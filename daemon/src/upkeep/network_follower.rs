@@ -18,7 +18,7 @@ pub(crate) async fn follow_networks(networks: Arc<DefinedNetworks>, mut stop: wa
 
     loop {
         let failures = tokio::select! {
-            failures = networks.follow_store() => failures,
+            failures = networks.reconcile() => failures,
             _ = stop.changed() => return,
         };
         for failure in failures.iter().filter(|failure| !reported.contains(*failure)) {

@@ -43,7 +43,8 @@ pub fn lacks_store(member: &MemberView) -> bool {
     member.lacks(FEATURE_DEFINITIONS)
 }
 
-/// Whether a member runs a release before 0.5.0. That refuses the hosts in a cluster's file, and ends trials by its own clock alone.
+/// Whether a member runs a release before 0.5.0. Such a release refuses the hosts in a cluster's file, and ends trials
+/// (changes that roll back unless confirmed) by its own clock alone.
 #[must_use]
 pub fn is_before_0_5(member: &MemberView) -> bool {
     member.lacks(FEATURE_TRIALS)

@@ -1,4 +1,4 @@
-//! Trials as administrators see them: those that are running, their verdict, and the changes that end one in passing.
+//! Lists, describes and ends trials. A *trial* is a change made with `--confirm`, which is rolled back unless it is confirmed in time.
 //!
 //! Gossip keeps their time, and rolls them back by itself.
 
@@ -88,7 +88,7 @@ fn end_trial(
     Some(DefinitionEdit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
 }
 
-/// Whether an edit only applies a text on trial that is through another trial.
+/// Whether an edit only puts a text on trial that is already active through another trial.
 ///
 /// That changes nothing now, but keeps the text if this trial is confirmed and the other one lapses.
 #[must_use]

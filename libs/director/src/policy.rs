@@ -96,7 +96,7 @@ impl PolicyRollout {
         context.out.policy_statuses = Some(Arc::clone(&self.statuses));
     }
 
-    /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every iteration.
+    /// Ends a trial (an unconfirmed change) whose time is over. The wall clock can jump, so this is asked in every iteration.
     pub(crate) fn handle_timeout(
         &mut self,
         scheduler: &mut StepScheduler,

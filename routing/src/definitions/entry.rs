@@ -3,6 +3,7 @@
 //! A version on trial states the trial's end by its author's clock. Members name the trial's timer by that time, since all versions of
 //! one command share it. The entry has the end by this host's clock beside it, which gossip keeps up to date.
 //!
+//! A version is *lasting* if it is neither on trial nor a rollback. A trial *lapses* if nobody confirms it in time.
 //! A trial or a rollback replaces the last lasting version, its *base*, and carries the base's text. Once it has been taken back, it
 //! stands for the base in every respect.
 

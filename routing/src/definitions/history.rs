@@ -1,5 +1,7 @@
 //! The history of a version: a version vector that also records trials.
 //!
+//! The vector's entries are called *branches*: each has an id and a length, which counts the changes made on it.
+//!
 //! A change on trial must be able to vanish. So it takes no step on its author's branch, but has a *trial branch* of its own. That
 //! branch's id is the trial's, and its length says how far the trial has come. A version that does not count at its own rank also has
 //! a *rank mark*, a branch of length zero, just before its own branch. A trial of the policy lacks its base's exact text, which decides

@@ -1,5 +1,6 @@
 //! Takes back the route grants whose trial has lapsed, until an issuer has changed the certificates.
 //!
+//! A *grant* permits a member to announce a prefix, and a trial *lapses* if nobody confirms it in time.
 //! The trial may have cut the issuer off, so no host can wait for it.
 
 use std::collections::BTreeMap;

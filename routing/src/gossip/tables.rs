@@ -79,7 +79,7 @@ impl DerivedTables {
         self.is_stale = true;
     }
 
-    /// Marks the tables as stale if the trial of a grant has lapsed.
+    /// Marks the tables as stale if the set of lapsed grants has changed: those whose trial was not confirmed in time.
     pub(super) fn follow_grants(&mut self, definitions: &Definitions) {
         let lapsed = LapsedGrants::new(definitions);
         self.is_stale |= lapsed != self.lapsed_grants;

@@ -43,10 +43,10 @@ impl<'a> ExternalQuery<'a> {
 
     /// A response with only a code, which the plugin handles as it is told.
     pub(super) fn failure(&self, code: u8, handling: DnsRelayAction) -> Option<Vec<u8>> {
-        failure(self.bytes, code).map(|response| self.marked(response, handling))
+        failure(self.bytes, code).map(|response| self.with_relay_action(response, handling))
     }
 
-    fn marked(&self, mut response: Vec<u8>, handling: DnsRelayAction) -> Vec<u8> {
+    fn with_relay_action(&self, mut response: Vec<u8>, handling: DnsRelayAction) -> Vec<u8> {
         if self.is_relayed {
             handling.emit(&mut response);
         }
@@ -143,7 +143,7 @@ impl ExternalResolver {
         if has_records(&response) && !addresses.is_empty() {
             self.note_answered(noted);
         }
-        Some(query.marked(response, DnsRelayAction::PassOn))
+        Some(query.with_relay_action(response, DnsRelayAction::PassOn))
     }
 
     /// Learns from an answer of Docker's resolver, which must open nothing.

@@ -62,7 +62,7 @@ pub(super) struct DnsForwarder {
     slots: ClientQuota<IpAddr>,
     in_flight: InFlightQueries,
     /// Servers whose only timely responses had the wrong letter case.
-    folding: RefCell<HashMap<IpAddr, FoldingEvidence>>,
+    case_folding_servers: RefCell<HashMap<IpAddr, FoldingEvidence>>,
 }
 
 /// The transport of the client's query.
@@ -275,7 +275,7 @@ impl DnsForwarder {
             limiter: RefCell::default(),
             slots: ClientQuota::fair(MAX_FORWARDED),
             in_flight: InFlightQueries::default(),
-            folding: RefCell::default(),
+            case_folding_servers: RefCell::default(),
         }
     }
 
@@ -291,7 +291,7 @@ impl DnsForwarder {
     }
 
     fn folds_case(&self, server: IpAddr) -> bool {
-        let since = self.folding.borrow().get(&server).and_then(|evidence| evidence.folding_since);
+        let since = self.case_folding_servers.borrow().get(&server).and_then(|evidence| evidence.folding_since);
         since.is_some_and(|since| since.elapsed() < FOLDING_MEMORY)
     }
 
@@ -300,18 +300,18 @@ impl DnsForwarder {
     fn note_right_case(&self, server: IpAddr) {
         // The case is not checked for a server that counts as folding, so its responses prove nothing.
         if !self.folds_case(server) {
-            self.folding.borrow_mut().remove(&server);
+            self.case_folding_servers.borrow_mut().remove(&server);
         }
     }
 
     fn note_wrong_case(&self, server: IpAddr) {
-        let mut folding = self.folding.borrow_mut();
+        let mut case_folding_servers = self.case_folding_servers.borrow_mut();
         // Servers come and go with the host's configuration, so a full table starts afresh.
-        if folding.len() >= MAX_FOLDING_SERVERS {
-            folding.clear();
+        if case_folding_servers.len() >= MAX_FOLDING_SERVERS {
+            case_folding_servers.clear();
         }
 
-        let evidence = folding.entry(server).or_default();
+        let evidence = case_folding_servers.entry(server).or_default();
         evidence.wrong_in_a_row += 1;
         if evidence.wrong_in_a_row >= FOLDING_THRESHOLD {
             *evidence = FoldingEvidence { wrong_in_a_row: 0, folding_since: Some(Instant::now()) };

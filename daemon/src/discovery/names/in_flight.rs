@@ -11,7 +11,7 @@ use overlay_services::DnsQuestion;
 use tokio::sync::{Mutex, OnceCell};
 
 /// Concurrent queries per client and question: the usual one, and one with other flags or options.
-const MAX_OF_CLIENT: usize = 2;
+const MAX_PER_CLIENT: usize = 2;
 
 /// The response that identical queries share; `None` if no server answered.
 pub(super) type SharedResponse = Rc<OnceCell<Option<Vec<u8>>>>;
@@ -52,7 +52,7 @@ impl InFlightQueries {
         let mut flights = self.0.borrow_mut();
         let in_flight = flights.entry(question.clone()).or_default();
         let is_first = !in_flight.variants.contains_key(&cache_key);
-        if is_first && in_flight.variants.values().filter(|variant| variant.first == client).count() >= MAX_OF_CLIENT {
+        if is_first && in_flight.variants.values().filter(|variant| variant.first == client).count() >= MAX_PER_CLIENT {
             return None;
         }
         let fresh = || QueryVariant { first: client, waiting: 0, answer: SharedResponse::default() };

@@ -35,11 +35,11 @@ impl MoveReporter {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             _ = stop.changed() => {}
-            () = self.follow() => {}
+            () = self.watch_names() => {}
         }
     }
 
-    async fn follow(&self) {
+    async fn watch_names(&self) {
         // Names that arrive while this host hears from the others have not moved.
         while !is_warmed_up(&self.packet_path.shared) {
             tokio::time::sleep(INTERVAL / 20).await;

@@ -22,7 +22,7 @@ impl OwnLookups {
     }
 
     /// Whether a name is one of a Kubernetes cluster.
-    pub(crate) fn is_of_cluster(&self, name: &str) -> bool {
+    pub(crate) fn is_kubernetes_name(&self, name: &str) -> bool {
         let asked = address_query(0, name, true).and_then(|query| question(&query));
         asked.is_some_and(|(_, asked)| self.upstreams.cluster_server(&asked).is_some())
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 /// Servers used at most, as by the C library.
 const MAX_SERVERS: usize = 3;
 /// The most `nameserver` lines that are read.
-const MAX_WRITTEN: usize = 16;
+const MAX_NAMESERVER_LINES: usize = 16;
 /// Interval between checks of the file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 const PORT: u16 = 53;
@@ -102,7 +102,7 @@ impl DnsUpstreams {
         if modified.is_none() || modified != read.modified {
             read.modified = modified;
             let text = modified.and_then(|_| std::fs::read_to_string(path).ok()).unwrap_or_default();
-            read.written = parse(&text).take(MAX_WRITTEN).map(str::to_owned).collect();
+            read.written = parse(&text).take(MAX_NAMESERVER_LINES).map(str::to_owned).collect();
         }
         // Resolved each time, because a recreated interface has a new index.
         read.servers = self.usable(read.written.iter().filter_map(|written| address(written)));
@@ -113,7 +113,7 @@ impl DnsUpstreams {
     }
 
     /// The servers in the host's file, if none of them is usable.
-    pub(crate) fn useless(&self) -> Option<Vec<String>> {
+    pub(crate) fn unusable_servers(&self) -> Option<Vec<String>> {
         let is_none = self.servers().is_empty();
         let written = self.read.lock().written.clone();
         (is_none && !written.is_empty()).then_some(written)
@@ -202,9 +202,9 @@ mod tests {
         for written in ["fe80::1%lo", "fe80::1%1"] {
             let upstreams = of(&format!("nameserver {written}\n"));
             assert_eq!(upstreams.servers(), ["[fe80::1%1]:53".parse::<SocketAddr>().unwrap()], "{written}");
-            assert_eq!(upstreams.useless(), None);
+            assert_eq!(upstreams.unusable_servers(), None);
         }
-        assert_eq!(of("nameserver fe80::1%none\n").useless().unwrap(), ["fe80::1%none"]);
-        assert_eq!(of("search example.org\n").useless(), None, "it names none");
+        assert_eq!(of("nameserver fe80::1%none\n").unusable_servers().unwrap(), ["fe80::1%none"]);
+        assert_eq!(of("search example.org\n").unusable_servers(), None, "it names none");
     }
 }

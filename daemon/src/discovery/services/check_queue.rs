@@ -11,19 +11,19 @@ use super::registry::DueCheck;
 /// Concurrent checks on the host.
 const MAX_RUNNING: usize = 256;
 /// Concurrent checks per container: as many as one instance can have.
-const SHARE: usize = overlay_wire::service::MAX_CHECKS;
+const MAX_PER_CONTAINER: usize = overlay_wire::service::MAX_CHECKS;
 
 /// The queue for running checks. Unlike a quota, it never refuses.
 #[derive(Debug)]
 pub(super) struct CheckQueue {
     all: Semaphore,
     /// By the container's lease.
-    shares: Mutex<BTreeMap<u64, Arc<Semaphore>>>,
+    per_container: Mutex<BTreeMap<u64, Arc<Semaphore>>>,
 }
 
 impl CheckQueue {
     pub(super) fn new() -> Self {
-        Self { all: Semaphore::new(MAX_RUNNING), shares: Mutex::default() }
+        Self { all: Semaphore::new(MAX_RUNNING), per_container: Mutex::default() }
     }
 
     /// Runs `probe` once a slot is free. Returns `None` as soon as the check is replaced or removed.
@@ -45,9 +45,9 @@ impl CheckQueue {
     }
 
     fn share(&self, lease: u64) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock();
-        shares.retain(|_, share| Arc::strong_count(share) > 1);
-        Arc::clone(shares.entry(lease).or_insert_with(|| Arc::new(Semaphore::new(SHARE))))
+        let mut per_container = self.per_container.lock();
+        per_container.retain(|_, share| Arc::strong_count(share) > 1);
+        Arc::clone(per_container.entry(lease).or_insert_with(|| Arc::new(Semaphore::new(MAX_PER_CONTAINER))))
     }
 }
 

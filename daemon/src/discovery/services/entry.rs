@@ -17,11 +17,11 @@ use super::listener::{ListenScope, of_family};
 /// Id prefix of the synthetic check for maintenance.
 pub(super) const MAINTENANCE: &str = "_service_maintenance:";
 /// Id prefix of the synthetic check for an absent container.
-const AWAY: &str = "_service_away:";
+const AWAY_CHECK_PREFIX: &str = "_service_away:";
 /// Id prefix of the synthetic check for an unreachable address.
 const UNREACHABLE: &str = "_service_unreachable:";
 /// Time after a stop signal at which a healthy container is assumed to keep running. It exceeds the usual timeouts of `docker stop`.
-const ENDS_WITHIN: Duration = Duration::from_secs(600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -248,9 +248,9 @@ impl RegistryEntry {
         }
     }
 
-    /// Stops draining if the container has survived its stop signal for [`ENDS_WITHIN`]. Returns whether it did.
-    pub(super) fn outlast(&mut self, now: Instant) -> bool {
-        let is_late = self.ending.is_some_and(|since| now.saturating_duration_since(since) >= ENDS_WITHIN);
+    /// Stops draining if the container has survived its stop signal for [`STOP_TIMEOUT`]. Returns whether it did.
+    pub(super) fn expire_stop_signal(&mut self, now: Instant) -> bool {
+        let is_late = self.ending.is_some_and(|since| now.saturating_duration_since(since) >= STOP_TIMEOUT);
         let outlasts = is_late && self.instance(&[]).health != Health::Critical;
         if outlasts {
             (self.draining, self.ending) = (false, None);
@@ -266,7 +266,7 @@ impl RegistryEntry {
         instance.draining =
             self.draining || self.maintenance.is_some() || of_host.iter().any(|check| check.id == NODE_MAINTENANCE);
         let synthetic_checks = [
-            (self.is_away, AWAY, "Container Not There"),
+            (self.is_away, AWAY_CHECK_PREFIX, "Container Not There"),
             (self.is_out_of_prefix, UNREACHABLE, "Address Outside The Host's Prefixes"),
             (self.listener == Some(ListenScope::Loopback), UNREACHABLE, "Listens On Loopback Only"),
             (self.maintenance.is_some(), MAINTENANCE, "Service Maintenance Mode"),

@@ -25,7 +25,7 @@ const FLOW_BYTES: u64 = 256;
 /// Size allowance for the header, and for the few flows that a table holds beyond its capacity.
 const HEAD_BYTES: u64 = 8 << 10;
 /// Files up to this size are always read, since the previous run may have had a larger table.
-const USUAL_BYTES: u64 = 16 << 20;
+const MIN_READ_LIMIT: u64 = 16 << 20;
 /// Minimum ratio of a pause to the time spent gathering flows. Limits saving to 2 % of one processor.
 const PAUSE_PER_WORK: u32 = 50;
 /// Minimum ratio of a pause to the duration of the whole save. Limits saving to 10 % of a slow disk's time.
@@ -47,13 +47,13 @@ type FlowRow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64,
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SavePacing {
     /// Whether the last file had flows. Starts as true, because the previous run's may.
-    had_any: bool,
+    had_flows: bool,
     paused_until: Option<Instant>,
 }
 
 impl Default for SavePacing {
     fn default() -> Self {
-        Self { had_any: true, paused_until: None }
+        Self { had_flows: true, paused_until: None }
     }
 }
 
@@ -107,7 +107,7 @@ impl ServiceFlowFile {
     }
 
     /// Makes an empty table for the flows of a predecessor that still runs. `seed` and `start` are those of its table.
-    pub(crate) fn succeed(&self, capacity: usize, seed: [u8; 16], start: Instant) -> NatTranslator {
+    pub(crate) fn table_for_take_over(&self, capacity: usize, seed: [u8; 16], start: Instant) -> NatTranslator {
         NatTranslator::new(capacity, seed, start)
             .with_recent(self.map_recent().map(|memory| RecentFlows::share(memory)))
     }
@@ -124,7 +124,7 @@ impl ServiceFlowFile {
     }
 
     fn load(&self, capacity: usize) -> Result<Option<FlowFileContents>, String> {
-        let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
+        let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(MIN_READ_LIMIT);
         let read = self.directory.read(FILE, most).map_err(|error| error.to_string())?;
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
     }
@@ -136,10 +136,10 @@ impl ServiceFlowFile {
             return;
         }
         let flows = translator.save(start);
-        if flows.is_empty() && !saving.had_any {
+        if flows.is_empty() && !saving.had_flows {
             return;
         }
-        saving.had_any = !flows.is_empty();
+        saving.had_flows = !flows.is_empty();
         let Ok(clock) = BootTime::now() else { return };
         let flow = |it: SavedFlow| (it.protocol, it.client, it.vip, it.backend, it.mask, it.idle_ms, it.expects);
         let flows = flows.into_iter().map(flow).collect();
@@ -203,7 +203,7 @@ mod tests {
         let path = place.path().join(FILE);
         let mut bytes = std::fs::read(&path).expect("saved");
         // JSON ignores trailing spaces.
-        bytes.resize(USUAL_BYTES as usize + 1, b' ');
+        bytes.resize(MIN_READ_LIMIT as usize + 1, b' ');
         std::fs::write(&path, bytes).expect("writable");
         assert_eq!(file.restore(100_000, [8; 16], now).len(), 1);
         assert!(file.load(1024).is_err());

@@ -28,7 +28,7 @@ impl ListenScope {
     /// Asks the kernel. `None`: nothing listens at the port, or the kernel does not say.
     pub(crate) fn find(registration: &Registration, overlay: &[IpAddr]) -> Option<Self> {
         let Registration { address, port, .. } = *registration;
-        if port == 0 || !is_answered() {
+        if port == 0 || !kernel_supports_lookup() {
             return None;
         }
         let user_at = |address: IpAddr| listening_user(SocketAddr::new(address, port));
@@ -67,7 +67,7 @@ fn listening_user(at: SocketAddr) -> Option<u32> {
 }
 
 /// Whether the kernel supports socket lookups. Cached, because otherwise it would try to load the module on every lookup.
-fn is_answered() -> bool {
+fn kernel_supports_lookup() -> bool {
     static ANSWERED: OnceLock<bool> = OnceLock::new();
     let finds = |own: TcpListener| own.local_addr().ok().and_then(listening_user).is_some();
     *ANSWERED.get_or_init(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).is_ok_and(finds))

@@ -261,7 +261,7 @@ impl ServiceRegistry {
     ) -> Result<bool, RegistryError> {
         let registration = registration.complete()?;
         self.change(|state| {
-            let whole = with_staying_checks(state, &registration, unnamed)?;
+            let whole = with_retained_checks(state, &registration, unnamed)?;
             let is_new = insert(state, whole, origin, RegistryActor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 // The registration refers to the container that has the address now.
@@ -570,7 +570,7 @@ impl RegistryState {
 }
 
 /// A registration together with the checks that stay from the one before.
-fn with_staying_checks(
+fn with_retained_checks(
     state: &RegistryState,
     registration: &Registration,
     unnamed: UnnamedChecks,

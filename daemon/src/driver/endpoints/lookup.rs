@@ -20,11 +20,11 @@ use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
 /// The most concurrent lookups.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// The initial and maximum delay between lookups of one name.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// The longest delay for this host's own names: half of the usual lifetime of a dynamic DNS record.
-const OWN_PAUSE: Duration = Duration::from_secs(30);
+const MAX_OWN_BACKOFF: Duration = Duration::from_secs(30);
 /// The most addresses of each family that count for a name in `node.endpoints`.
 const MAX_PER_FAMILY: usize = 2;
 /// The most addresses tried per name.
@@ -92,13 +92,13 @@ impl EndpointLookups {
                 address: None,
                 is_asked: false,
                 next: now,
-                pause: PAUSE.0,
+                pause: BACKOFF.0,
                 selected: Vec::new(),
                 failure: None,
             });
             known.activity = *activity;
             if *activity == PeerActivity::Responsive && known.address.is_some() {
-                known.pause = PAUSE.0;
+                known.pause = BACKOFF.0;
             }
         }
         let in_flight = self.names.values().filter(|known| known.is_asked).count();
@@ -110,7 +110,7 @@ impl EndpointLookups {
         let mut due: Vec<_> = self.names.iter_mut().filter(|(_, known)| is_due(known)).collect();
         // Members choose their names, and slow ones must not keep the others waiting for ever.
         due.sort_by_key(|(_, known)| known.next);
-        due.truncate(AT_ONCE.saturating_sub(in_flight));
+        due.truncate(MAX_CONCURRENT_LOOKUPS.saturating_sub(in_flight));
         due.into_iter()
             .map(|(name, known)| {
                 known.is_asked = true;
@@ -125,7 +125,7 @@ impl EndpointLookups {
         let Some(known) = self.names.get_mut(&name) else { return };
         known.is_asked = false;
         known.next = now + known.pause;
-        let longest = if known.activity == PeerActivity::Own { OWN_PAUSE } else { PAUSE.1 };
+        let longest = if known.activity == PeerActivity::Own { MAX_OWN_BACKOFF } else { BACKOFF.1 };
         known.pause = (known.pause * 2).min(longest);
         let mut addresses = match found {
             Ok(addresses) => addresses,
@@ -177,7 +177,7 @@ impl EndpointLookups {
             return;
         }
         let due = self.due(&needed, now);
-        let (answer, _) = self.answers.get_or_insert_with(|| mpsc::channel(2 * AT_ONCE));
+        let (answer, _) = self.answers.get_or_insert_with(|| mpsc::channel(2 * MAX_CONCURRENT_LOOKUPS));
         for name in due {
             ask(name, answer.clone(), Arc::clone(&parts.director.underlay_changed));
         }
@@ -191,7 +191,7 @@ impl EndpointLookups {
     }
 
     /// Passes gossip the endpoints that the command line set for certified members.
-    pub(super) fn point_to_members(&self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+    pub(super) fn set_member_endpoints(&self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
         let config = parts.settings.config.load();
         let given = |name: &String| match config.given.get(name)? {
             overlay_config::ConfiguredEndpoint::Address(address) => Some(*address),
@@ -360,7 +360,7 @@ mod tests {
         let needed: BTreeMap<HostName, PeerActivity> =
             (0..20).map(|at| (name(&format!("h{at}")), PeerActivity::Silent)).collect();
         let first = lookups.due(&needed, now);
-        assert_eq!((first.len(), lookups.due(&needed, now).len()), (AT_ONCE, 0));
+        assert_eq!((first.len(), lookups.due(&needed, now).len()), (MAX_CONCURRENT_LOOKUPS, 0));
         lookups.take((first[0].clone(), Ok(vec![address(1)])), |_| true, now);
         let next = lookups.due(&needed, now);
         assert!(next.len() == 1 && !first.contains(&next[0]), "{next:?}");

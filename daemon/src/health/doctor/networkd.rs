@@ -42,7 +42,7 @@ impl NetworkdState {
             for (key, value) in network_section(&text) {
                 let Some(setting) = SETTINGS.into_iter().find(|setting| *setting == key) else { continue };
                 if ["0", "no", "n", "false", "f", "off"].contains(&value.to_lowercase().as_str()) {
-                    off.entry(setting).or_insert(placed(root, &file));
+                    off.entry(setting).or_insert(installed_at(root, &file));
                 } else {
                     off.remove(setting);
                 }
@@ -58,7 +58,7 @@ impl NetworkdState {
         };
         Some(Self {
             removes: off.len() < SETTINGS.len(),
-            is_stale: started.is_some() && off.values().any(|placed| *placed > started),
+            is_stale: started.is_some() && off.values().any(|installed_at| *installed_at > started),
             managed: ours.filter(is_managed).map(str::to_owned).collect(),
         })
     }
@@ -117,7 +117,7 @@ fn network_section(text: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// The creation time of a file. dpkg replaces its files at every upgrade, so for those the directory's time is used.
-fn placed(root: &Path, file: &Path) -> Option<SystemTime> {
+fn installed_at(root: &Path, file: &Path) -> Option<SystemTime> {
     let dated_path = if file.starts_with(root.join("usr/lib")) { file.parent()? } else { file };
     fs::metadata(dated_path).and_then(|data| data.created()).ok()
 }

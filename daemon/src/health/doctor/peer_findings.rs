@@ -143,7 +143,7 @@ pub struct PathSizes {
 #[must_use]
 pub fn checks(peer_findings: &PeerFindings) -> Vec<DoctorCheck> {
     let mut checks = vec![udp(peer_findings)];
-    checks.extend(peer_findings.data.iter().map(|data| carried(peer_findings, data)));
+    checks.extend(peer_findings.data.iter().map(|data| check_data_path(peer_findings, data)));
     if peer_findings.data.is_empty() {
         checks.push(DoctorCheck::skipped("peer-data", no_data(peer_findings)));
     }
@@ -251,7 +251,7 @@ fn open_port(peer: &str, port: u16) -> String {
     )
 }
 
-fn carried(peer_findings: &PeerFindings, data: &EchoResult) -> DoctorCheck {
+fn check_data_path(peer_findings: &PeerFindings, data: &EchoResult) -> DoctorCheck {
     let name = "peer-data";
     let (peer, carrier) = (&peer_findings.peer, data.carrier.name());
     if data.answered > 0 {

@@ -21,7 +21,7 @@ use super::caller::may_change;
 use super::consul_query::ConsulQuery;
 use super::refusal::HttpError;
 use super::response_cache::ResponseKey;
-use super::server::is_of_a_browser;
+use super::server::may_be_from_browser;
 use super::unsupported::unknown;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
@@ -68,7 +68,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 /// Older clients, such as python-consul 0.7, write with `GET`. Any web page can make a browser send that, so browsers are refused.
 fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     method.layer(middleware::from_fn(async |request: Request, next: Next| {
-        if is_of_a_browser(request.headers()) {
+        if may_be_from_browser(request.headers()) {
             return HttpError::new(StatusCode::FORBIDDEN, "changes from a browser are not allowed").into_response();
         }
         if let Err(refusal) = may_change(&request) {

@@ -104,10 +104,10 @@ impl IssuerTask {
 
     pub(super) async fn remove_ephemeral(&mut self, hosts: &[HostId]) -> Result<(), ApiError> {
         self.check_removal()?;
-        self.listen().await;
+        self.refresh_cluster_state().await;
         let records = self.issuer()?.removal_records(hosts).map_err(|error| refused(&error))?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
-        self.follow().await;
+        self.sync_ledger().await;
         Ok(())
     }
 

@@ -19,7 +19,7 @@ use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::membership::backup::open_export;
 use crate::membership::refusals::{
-    export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused,
+    export_refused, imported_by, issuer_silent, new_key_missing, not_issuer, not_renewed, refused,
 };
 use crate::membership::token_ends::{ended_issuer, ended_tokens};
 use crate::process::clock::unix_now;
@@ -85,9 +85,9 @@ impl IssuerTask {
             ));
         }
         if issuer.is_followed(&self.held_keys()) {
-            return Err(followed());
+            return Err(new_key_missing());
         }
-        issuer.hear(self.heard().await);
+        issuer.hear(self.cluster_state().await);
         // An importer that is silent may be lost for good, and then this file is all that is left.
         let importers: BTreeSet<HostId> = issuer.importers().into_iter().collect();
         if let Some(host) = importers.difference(&self.silent_among(importers.clone()).await).next() {
@@ -105,7 +105,7 @@ impl IssuerTask {
         self.issuer = Some(issuer);
         self.send_to_director(MembershipChange::OwnCertificate(Box::new(certificate))).await;
         self.send_to_director(MembershipChange::BecomeIssuer).await;
-        self.follow().await;
+        self.sync_ledger().await;
         self.events.info("issuer", None, "this host holds the authority's key now");
         Ok(())
     }
@@ -117,7 +117,7 @@ impl IssuerTask {
         let pending = self.signer()?.begin_rotation(&next, &self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
-        self.listen().await;
+        self.refresh_cluster_state().await;
         self.renew_own().await?;
         if self.lent_state.loan.is_some() {
             return Ok(done(

@@ -25,9 +25,9 @@ use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
 
 /// New identities allowed per Node, and the period in seconds. Each costs a permanent revocation.
-const REPLACEMENTS: (usize, u64) = (5, 24 * 3600);
+const REPLACEMENT_QUOTA: (usize, u64) = (5, 24 * 3600);
 /// Tokens allowed per Node, and the period in seconds. Each costs a write to the Secret.
-const INVITATIONS: (usize, u64) = (12, 60);
+const INVITATION_QUOTA: (usize, u64) = (12, 60);
 
 /// The loan, and the limits on each Node, which outlast it.
 #[derive(Debug)]
@@ -41,8 +41,8 @@ impl Default for LentIssuerState {
     fn default() -> Self {
         Self {
             loan: None,
-            replacements: SlidingWindowLimit::new(REPLACEMENTS.0, REPLACEMENTS.1),
-            invitations: SlidingWindowLimit::new(INVITATIONS.0, INVITATIONS.1),
+            replacements: SlidingWindowLimit::new(REPLACEMENT_QUOTA.0, REPLACEMENT_QUOTA.1),
+            invitations: SlidingWindowLimit::new(INVITATION_QUOTA.0, INVITATION_QUOTA.1),
         }
     }
 }
@@ -93,7 +93,7 @@ impl IssuerTask {
     /// Applies the ledger's certificates where members show older ones.
     pub(super) async fn publish_certificates(&self) {
         let Ok(issuer) = self.lent() else { return };
-        let (own, active) = (self.own_in_ledger(), self.member_state.certificate());
+        let (own, active) = (self.own_ledger_certificate(), self.member_state.certificate());
         let is_newer =
             |own: &&SignedCertificate| active.iter().any(|held| own.certificate.serial > held.certificate.serial);
         // This host's own comes first, because members take the others only from an issuer.
@@ -110,18 +110,18 @@ impl IssuerTask {
         let Some(label) = admitted.certificate.labels.get(NODE_LABEL) else { return };
         self.lent_state.replacements.count(label, unix_now());
         self.events.info("node-replaced", Some(&admitted.certificate.name), "its earlier identity is revoked");
-        self.follow().await;
+        self.sync_ledger().await;
     }
 
     /// Ends the loan if a later issuer has taken this host's rights.
     pub(super) async fn yield_to_successor(&mut self) {
-        let (Some(own), Some(held)) = (self.own_in_ledger(), self.member_state.certificate()) else { return };
+        let (Some(own), Some(held)) = (self.own_ledger_certificate(), self.member_state.certificate()) else { return };
         if held.certificate.serial > own.certificate.serial && !held.certificate.rights.contains(MemberRights::ISSUER) {
             self.end_loan("another node has become the issuer").await;
         }
     }
 
-    fn own_in_ledger(&self) -> Option<&SignedCertificate> {
+    fn own_ledger_certificate(&self) -> Option<&SignedCertificate> {
         self.lent().ok()?.nodes().find(|(host, _)| *host == self.host_info.id).map(|(_, signed)| signed)
     }
 
@@ -132,12 +132,12 @@ impl IssuerTask {
     async fn borrow_state(&mut self, lending: &IssuerStateLoan) -> Result<NodeMembershipResponse, ApiError> {
         let config = self.settings.config.load_full();
         let own = self.member_state.certificate().filter(issuer_state::is_node);
-        let own = own.ok_or_else(|| issuer_state::foreign(&config.overlay.cluster))?;
+        let own = own.ok_or_else(|| issuer_state::non_node_refusal(&config.overlay.cluster))?;
         let mut issuer = issuer_state::restore(&lending.state)?;
         self.end_loan("the state is lent again").await;
-        let heard = self.heard().await;
+        let heard = self.cluster_state().await;
         if issuer.is_retired(&self.member_state.trusted.load(), &heard.authority) {
-            return Err(issuer_state::retired());
+            return Err(issuer_state::retired_key_refusal());
         }
         let is_revoked = self.member_state.revoked.load().contains(&self.host_info.id);
         if is_revoked || !issuer_state::is_current(&issuer, &own, &lending.node) {
@@ -161,7 +161,7 @@ impl IssuerTask {
         self.publish_certificates().await;
         self.publish();
         // Following may change the ledger, which has to wait until the pod polls.
-        self.lags = true;
+        self.needs_sync = true;
         self.events.info("issuer", None, "the issuer's pod has lent this host the authority's key");
         Ok(NodeMembershipResponse::Lent)
     }
@@ -211,7 +211,7 @@ impl IssuerTask {
     async fn remove_nodes(&mut self, hosts: &[HostId]) -> Result<NodeMembershipResponse, ApiError> {
         let pending = self.lent()?.remove_nodes(hosts, unix_now()).map_err(|error| refused(&error))?;
         self.commit(pending).await?;
-        self.follow().await;
+        self.sync_ledger().await;
         if hosts.contains(&self.host_info.id) {
             self.end_loan("its own Node was deleted").await;
         }
@@ -227,7 +227,7 @@ impl IssuerTask {
         if let Some(pending) = change {
             self.check_clock_trusted()?;
             self.commit(pending).await?;
-            self.follow().await;
+            self.sync_ledger().await;
         }
         Ok(NodeMembershipResponse::Done)
     }
@@ -242,14 +242,14 @@ impl LentIssuerState {
                 format!("the node {name} has lost its identity too often"),
                 format!(
                     "it got {} new ones within a day, and the next is due in {} h",
-                    REPLACEMENTS.0,
+                    REPLACEMENT_QUOTA.0,
                     wait.div_ceil(3600)
                 ),
                 "keep /var/lib/overlay on persistent storage; to admit it now, delete the Node and restart its kubelet",
             ));
         }
         if self.invitations.wait_secs(&node.label, now).is_some() {
-            let why = format!("it was invited {} times within a minute and has not joined", INVITATIONS.0);
+            let why = format!("it was invited {} times within a minute and has not joined", INVITATION_QUOTA.0);
             let next = "see the log of its container `agent`; it keeps trying";
             return Err(ApiError::new(Code::Busy, format!("the node {name} has to wait"), why, next));
         }
@@ -265,12 +265,12 @@ mod tests {
     fn node_that_keeps_losing_its_identity_waits_unless_its_node_is_new() {
         let node = |label: &str| CertifiedNode { name: "n1".to_owned(), label: label.to_owned(), subnets: Vec::new() };
         let mut lent_state = LentIssuerState::default();
-        for _ in 0..REPLACEMENTS.0 {
+        for _ in 0..REPLACEMENT_QUOTA.0 {
             lent_state.check_quotas(&node("a"), true, 1000).expect("within the quota");
             lent_state.replacements.count("a", 1000);
         }
         assert!(lent_state.check_quotas(&node("a"), true, 2000).expect_err("used up").what.contains("too often"));
         lent_state.check_quotas(&node("b"), true, 2000).expect("another UID");
-        lent_state.check_quotas(&node("a"), true, 1000 + REPLACEMENTS.1).expect("a day later");
+        lent_state.check_quotas(&node("a"), true, 1000 + REPLACEMENT_QUOTA.1).expect("a day later");
     }
 }

@@ -1,4 +1,5 @@
-//! Makes this host the issuer of a recovered authority. Any earlier ledger is discarded, because a thief may have steered it.
+//! Makes this host the issuer of a recovered authority. Any earlier ledger is discarded, because whoever stole the
+//! authority's key may have influenced it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ impl IssuerTask {
         };
         let config =
             IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
-        let last_generation = self.heard().await.own.map_or(0, |(version, _)| version);
+        let last_generation = self.cluster_state().await.own.map_or(0, |(version, _)| version);
         let issuer = Issuer::recovered(authority, config, &plan, &revoked, last_generation, unix_now())
             .map_err(|error| refused(&error))?;
 
@@ -51,7 +52,7 @@ impl IssuerTask {
         self.was_restored = false;
         let saved = self.member_state.change_recovery(&self.director, change).await;
         self.publish_tokens().await;
-        self.follow().await;
+        self.sync_ledger().await;
         saved.map(|()| Response::Done {
             changed: true,
             notes: vec!["all tokens of the old authority admit no more hosts".to_owned()],

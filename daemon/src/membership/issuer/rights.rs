@@ -30,7 +30,7 @@ pub(crate) struct AuthorityTransfers {
     /// The chunks that each issuer has sent so far, in order.
     incoming: BTreeMap<HostId, Vec<SecretText>>,
     /// The free blocks that this host has given to an issuer, in case its answer is lost.
-    returned: BTreeMap<HostId, Vec<Prefix>>,
+    returned_blocks: BTreeMap<HostId, Vec<Prefix>>,
 }
 
 impl AuthorityTransfers {
@@ -51,7 +51,7 @@ impl IssuerTask {
         // The caller may be gone; the change stays.
         match work {
             RightsWork::Check(reply) => _ = reply.send(self.signer().and_then(|_| self.check_clock_trusted())),
-            RightsWork::Split(host, reply) => _ = reply.send(self.split(host).await),
+            RightsWork::Split(host, reply) => _ = reply.send(self.split_off_issuer(host).await),
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
             RightsWork::Accept(sender, chunk, reply) => _ = reply.send(self.accept_chunk(sender, chunk).await),
@@ -59,13 +59,13 @@ impl IssuerTask {
         }
     }
 
-    async fn split(&mut self, host: HostId) -> Result<Vec<AuthorityChunk>, ApiError> {
+    async fn split_off_issuer(&mut self, host: HostId) -> Result<Vec<AuthorityChunk>, ApiError> {
         let transfer = (host, self.signer()?.ca());
         if let Some(authority_chunks) = self.transfers.outgoing.get(&transfer) {
             return Ok(authority_chunks.clone());
         }
 
-        let name = self.held_by(host)?.certificate.name;
+        let name = self.certificate_of(host)?.certificate.name;
         let what = format!("{name} was not made an issuer");
         if !self.silent_among([host].into()).await.is_empty() {
             return Err(ApiError::new(
@@ -95,7 +95,7 @@ impl IssuerTask {
             self.transfers.forget(host);
         }
 
-        let held = self.held_by(host)?;
+        let held = self.certificate_of(host)?;
         let pending = self.signer()?.renew_with(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         self.events.info("member-promoted", Some(&held.certificate.name), format!("it has the permissions {rights:?}"));
@@ -110,13 +110,13 @@ impl IssuerTask {
         }
 
         // The certificates that it has reissued count only while it is an issuer, so this host publishes them too.
-        for (member, _) in self.heard().await.outdated {
-            if let Ok(held) = self.held_by(member) {
+        for (member, _) in self.cluster_state().await.outdated {
+            if let Ok(held) = self.certificate_of(member) {
                 self.send_to_director(MembershipChange::Reissued(Box::new(held))).await;
             }
         }
 
-        let held = self.held_by(host)?;
+        let held = self.certificate_of(host)?;
         let rights = MemberRights::ISSUER | MemberRights::POLICY;
         let pending = self.signer()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
@@ -161,25 +161,25 @@ impl IssuerTask {
 
         if let Some(issuer) = self.issuer.take() {
             self.transfers = AuthorityTransfers::default();
-            self.transfers.returned.insert(requester, issuer.slice().free().collect());
+            self.transfers.returned_blocks.insert(requester, issuer.slice().free().collect());
             self.was_restored = false;
             self.publish();
             self.send_to_director(MembershipChange::StopIssuing).await;
             self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
             self.events.info("issuer-ended", None, "another issuer has demoted this host");
         }
-        Ok(self.transfers.returned.get(&requester).cloned().unwrap_or_default())
+        Ok(self.transfers.returned_blocks.get(&requester).cloned().unwrap_or_default())
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {
-        if issuer_state::is_node(&self.held_by(self.host_info.id)?) {
+        if issuer_state::is_node(&self.certificate_of(self.host_info.id)?) {
             Err(issuer_state::kept_in_secret())
         } else {
             Ok(())
         }
     }
 
-    fn held_by(&self, host: HostId) -> Result<SignedCertificate, ApiError> {
+    fn certificate_of(&self, host: HostId) -> Result<SignedCertificate, ApiError> {
         self.member_state.certificate_of(host, &self.gossip_view).ok_or_else(|| refused(&IssuerError::Unknown))
     }
 }

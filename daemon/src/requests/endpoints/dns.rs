@@ -77,7 +77,7 @@ impl DnsRequests {
 
 /// The problem that `status` shows when outside names have no upstream server.
 pub(crate) fn problem(name_state: &NameState, settings: &DaemonSettings) -> Option<Problem> {
-    let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
+    let servers = name_state.upstreams.unusable_servers().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {
         code: ProblemCode::DnsForward.into(),
         what: "containers cannot resolve external names".to_owned(),

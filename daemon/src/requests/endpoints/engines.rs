@@ -71,20 +71,23 @@ impl EngineRequests {
 
     pub(crate) async fn report(&self, report: EngineReport) -> Result<Response, ApiError> {
         match report {
-            EngineReport::Omitted { endpoint, omission, why } => self.omit(&endpoint, omission, &why).await?,
+            EngineReport::Omitted { endpoint, omission, why } => {
+                self.record_omission(&endpoint, omission, &why).await?
+            }
             EngineReport::Docker(mut problems) => {
                 problems.truncate(MAX_DOCKER_PROBLEMS);
                 *self.docker.lock() = DockerReport { problems, at: Instant::now() };
             }
             EngineReport::Stopped(stopped) => {
-                let bounded = |it: &StoppedContainer| StoppedContainer { name: cut(&it.name), why: cut(&it.why) };
+                let bounded =
+                    |it: &StoppedContainer| StoppedContainer { name: truncate(&it.name), why: truncate(&it.why) };
                 *self.stopped.lock() = stopped.iter().take(MAX_STOPPED).map(bounded).collect();
             }
         }
         Ok(done(true, Vec::new()))
     }
 
-    async fn omit(&self, endpoint: &str, omission: OmittedPart, why: &str) -> Result<(), ApiError> {
+    async fn record_omission(&self, endpoint: &str, omission: OmittedPart, why: &str) -> Result<(), ApiError> {
         let _guard = self.saving.lock().await;
         let attachments = self.plumbing.read(|plumber| plumber.residents()).await?;
         let attachment =
@@ -92,7 +95,7 @@ impl EngineRequests {
         let bytes = {
             let mut omissions = self.omissions.lock();
             omissions.retain(|lease, _| attachments.values().any(|it| it.lease == *lease));
-            omissions.entry(attachment.lease).or_default().insert(omission, cut(why));
+            omissions.entry(attachment.lease).or_default().insert(omission, truncate(why));
             serde_json::to_vec_pretty(&*omissions).unwrap_or_default()
         };
         let path = self.path.clone();
@@ -154,7 +157,7 @@ fn silent_plugin() -> Problem {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
 

@@ -26,7 +26,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::settings::DaemonSettings;
 
 /// The longest that an endpoint waits for reachable members to learn of a new block.
-const AWARE_WITHIN: Duration = Duration::from_millis(1500);
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The poll interval of that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -89,7 +89,7 @@ impl NetworkRequests {
 
         let mut answer = self.network_remove(name).await?;
         // Of two hosts that leave at once, at least one must see that it is the last.
-        self.members_aware().await;
+        self.await_announcements().await;
         match self.defined_networks.end(name).await {
             Ok(ended) => answer.notes.extend(ended.notes),
             Err(ApiError { why, next, .. }) => answer.notes.push(format!("it stays defined: {why}; {next}")),
@@ -110,7 +110,7 @@ impl NetworkRequests {
                 || (internal && !known.internal)
                 || mode.is_some_and(|mode| mode != known.mode);
             if differs {
-                return Err(self.disagreement(&name, &pool, internal, mode));
+                return Err(self.conflict_error(&name, &pool, internal, mode));
             }
         }
         let mut options = known.unwrap_or(NetworkOptions {
@@ -143,7 +143,7 @@ impl NetworkRequests {
         Ok(Done { changed, notes })
     }
 
-    fn disagreement(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
+    fn conflict_error(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
         let requested =
             NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
         let view = self.gossip_view.view.load();
@@ -198,7 +198,7 @@ impl NetworkRequests {
     }
 
     /// Waits, up to a timeout, until every reachable member has this host's announcements.
-    pub(crate) async fn members_aware(&self) {
+    pub(crate) async fn await_announcements(&self) {
         wait_until_aware(|| self.gossip_view.view.load().unaware.is_empty()).await;
     }
 
@@ -317,7 +317,7 @@ fn description(options: &NetworkOptions) -> String {
 }
 
 async fn wait_until_aware(are_aware: impl Fn() -> bool) {
-    let deadline = Instant::now() + AWARE_WITHIN;
+    let deadline = Instant::now() + ANNOUNCEMENT_TIMEOUT;
     while !are_aware() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -30,7 +30,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::settings::DaemonSettings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are intended.
-const ASKED_FOR: [&str; 11] = [
+const SKIPPED_PROBLEMS: [&str; 11] = [
     ProblemCode::Alone.name(),
     ProblemCode::BridgeUnfiltered.name(),
     ProblemCode::Clock.name(),
@@ -59,7 +59,7 @@ pub(crate) struct DoctorRunner {
 }
 
 impl DoctorRunner {
-    fn reach_of_all(&self) -> Vec<ReachResult> {
+    fn all_reachability(&self) -> Vec<ReachResult> {
         let port = self.settings.config.load().overlay.listen_port;
         self.peer_report.peers().iter().flat_map(|peer| reached(peer, port)).collect()
     }
@@ -94,7 +94,7 @@ impl DoctorRunner {
                 || config.members.iter().any(|member| member.encapsulation.is_some_and(plain))
                 || config.peers.iter().any(|peer| plain(peer.kind.encapsulation())),
             overhead: self.largest_overhead(),
-            reach: self.reach_of_all(),
+            reach: self.all_reachability(),
             duplicate_identity: self.problem_table.duplicate_identity(),
             identity: Some(self.host_info.id),
             identity_file: (config.role == MembershipMode::Static).then(|| config.node.identity_file.clone()),
@@ -115,7 +115,7 @@ impl DoctorRunner {
 
     /// The problems from `status` that `doctor` does not check itself.
     fn known_problems(&self) -> Vec<Finding> {
-        let is_unreported = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
+        let is_unreported = |problem: &Problem| !SKIPPED_PROBLEMS.contains(&problem.code.as_str());
         let of_peers = self.peer_report.peers().into_iter().flat_map(|peer| peer.problems);
         let keys = of_peers.filter(|problem| problem.code == PRESHARED_KEY);
         let (problems, mut worked_around) = self.status_report.problems_and_fallbacks();
@@ -149,14 +149,15 @@ impl DoctorRunner {
     async fn ask(&self, named: Option<&PeerStatus>, inputs: &mut doctor::DaemonInputs) -> Result<(), ApiError> {
         match named {
             Some(peer) => {
-                let answers = tokio::time::timeout(ask::LIMIT, self.prober.ask_peer(peer)).await.map_err(|_| {
-                    ApiError::new(
-                        Code::Timeout,
-                        format!("{} could not be asked within {} s", peer.name, ask::LIMIT.as_secs()),
-                        "this host is too busy to meet its own deadlines",
-                        "try again when it is less busy; `overlayctl doctor` without --peer asks less",
-                    )
-                })?;
+                let answers =
+                    tokio::time::timeout(ask::TOTAL_TIMEOUT, self.prober.ask_peer(peer)).await.map_err(|_| {
+                        ApiError::new(
+                            Code::Timeout,
+                            format!("{} could not be asked within {} s", peer.name, ask::TOTAL_TIMEOUT.as_secs()),
+                            "this host is too busy to meet its own deadlines",
+                            "try again when it is less busy; `overlayctl doctor` without --peer asks less",
+                        )
+                    })?;
                 inputs.clock_offsets = answers.clock.map(|ahead| (peer.name.clone(), ahead)).into_iter().collect();
                 inputs.asked = Some(answers.asked);
             }

@@ -15,7 +15,7 @@ use crate::state::packet_path::PacketPath;
 const PATH_MTU: &str = ProblemCode::PathMtu.name();
 
 /// The fallback reported when `status` lacks the workers' counters.
-pub(crate) fn workers_late() -> Problem {
+pub(crate) fn late_workers_problem() -> Problem {
     Problem {
         code: ProblemCode::WorkersLate.into(),
         what: "this status lacks the filter's drop counters".to_owned(),
@@ -39,7 +39,7 @@ pub(crate) fn all(packet_path: &PacketPath) -> Vec<Problem> {
         }
     }
     let mut all: Vec<Problem> = narrow.into_iter().map(|(mtu, names)| path_mtu(mtu, names)).collect();
-    all.extend((!spoiled.is_empty()).then(|| runs_spoiled(spoiled)));
+    all.extend((!spoiled.is_empty()).then(|| segmentation_off_problem(spoiled)));
     let faults = &packet_path.shared.offload_faults;
     if faults.refused.is_recent(packet_path.shared.millis(Instant::now())) {
         all.push(Problem {
@@ -128,7 +128,7 @@ fn path_mtu(mtu: u16, names: Vec<&str>) -> Problem {
     }
 }
 
-fn runs_spoiled(names: Vec<&str>) -> Problem {
+fn segmentation_off_problem(names: Vec<&str>) -> Problem {
     Problem {
         code: ProblemCode::SegmentationOff.into(),
         what: format!("datagrams to {} are sent one by one, which is slower", list(names)),

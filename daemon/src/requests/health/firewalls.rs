@@ -83,7 +83,7 @@ struct NeededPorts {
 #[derive(Debug, Clone, Copy)]
 struct WebPort {
     /// The port that visitors call, and the one at which the proxy listens.
-    called: u16,
+    public_port: u16,
     own: u16,
     /// Whether a site is served at no other.
     is_needed: bool,
@@ -175,7 +175,9 @@ impl FirewallReader {
             let has_tls = site.certificate != NO_CERTIFICATE;
             needed[usize::from(has_tls)] = true;
         }
-        (0..2).map(|at| WebPort { called: WEB_PORTS[at], own: listener.ports[at], is_needed: needed[at] }).collect()
+        (0..2)
+            .map(|at| WebPort { public_port: WEB_PORTS[at], own: listener.ports[at], is_needed: needed[at] })
+            .collect()
     }
 }
 
@@ -207,7 +209,7 @@ impl BlockedTraffic {
         };
         for port in &needs.web_ports {
             let Some(chain) = closing(PortProtocol::Tcp, port.own) else { continue };
-            blocked.web_ports.push(port.called);
+            blocked.web_ports.push(port.public_port);
             blocked.web.extend(port.is_needed.then(|| chain.web(port.own)));
         }
         blocked
@@ -216,7 +218,7 @@ impl BlockedTraffic {
 
 impl ClosedPort {
     /// Its problem, unless the plumbing reports that.
-    pub(crate) fn unreported(&self) -> Option<Problem> {
+    pub(crate) fn unreported_problem(&self) -> Option<Problem> {
         (!self.is_by_default).then(|| self.problem.clone())
     }
 }
@@ -235,7 +237,7 @@ impl InputChain<'_> {
             code: ProblemCode::ProxyBlocked.into(),
             what: "visitors cannot reach the proxy on this host".to_owned(),
             why: format!("{self} drops connections to TCP port {port}"),
-            next: self.opening("tcp", port),
+            next: self.open_port_command("tcp", port),
         }
     }
 
@@ -244,7 +246,7 @@ impl InputChain<'_> {
             code: ProblemCode::InputDropped.into(),
             what: format!("{self} on this host drops packets to UDP port {port}"),
             why: "other hosts and devices send to that port".to_owned(),
-            next: self.opening("udp", port),
+            next: self.open_port_command("udp", port),
         };
         ClosedPort { problem, is_by_default: self.drops_by_default }
     }
@@ -263,13 +265,13 @@ impl InputChain<'_> {
             code: ProblemCode::Firewall.into(),
             what: format!("{self} drops containers' queries to {}", server.ip()),
             why: "they get no DNS responses from this host".to_owned(),
-            next: self.opening("udp", server.port()),
+            next: self.open_port_command("udp", server.port()),
         };
         self.drops(PortProtocol::Udp, &query).then_some(ClosedPort { problem, is_by_default: self.drops_by_default })
     }
 
     /// The command that opens a port.
-    fn opening(&self, protocol: &str, port: u16) -> String {
+    fn open_port_command(&self, protocol: &str, port: u16) -> String {
         let NftTable { family, name: table, chains } = self.table;
         if *table == "firewalld" {
             format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
@@ -327,7 +329,7 @@ mod tests {
             addresses: vec![[192, 0, 2, 1].into()],
             underlay_port: 51821,
             dns_server: Some(([10, 42, 1, 1], 5353).into()),
-            web_ports: WEB_PORTS.map(|port| WebPort { called: port, own: port, is_needed: port == 443 }).into(),
+            web_ports: WEB_PORTS.map(|port| WebPort { public_port: port, own: port, is_needed: port == 443 }).into(),
         };
         BlockedTraffic::find(&ruleset::tables(&listing), &needs)
     }
@@ -360,7 +362,7 @@ mod tests {
 
     #[test]
     fn rule_against_the_udp_port_is_reported_and_a_default_is_left_to_the_plumbing() {
-        let problem = |policy, rules| blocked(policy, rules).underlay.expect("it is closed").unreported();
+        let problem = |policy, rules| blocked(policy, rules).underlay.expect("it is closed").unreported_problem();
         let by_rule = problem("accept", &["udp dport 51821 drop"][..]).expect("a problem");
         assert_eq!(by_rule.next, "iptables -I INPUT -p udp --dport 51821 -j ACCEPT");
         assert_eq!(problem("drop", &[][..]), None);

@@ -30,27 +30,26 @@ pub(crate) fn put(page: &mut MetricsSnapshot, state: &SiteState, coordinator: &S
 
     let mut reasons: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for figure in &metrics {
-        let (site, service) = (&*plain(&figure.site), &*plain(&figure.service));
+        let (site, service) = (&*sanitize_label(&figure.site), &*sanitize_label(&figure.service));
         for (class, count) in CLASSES.into_iter().zip(figure.statuses) {
             page.count(Metric::ProxyRequests, &[site, service, class], count);
         }
         put_waits(page, Metric::ProxyWait, &[site, service], figure);
         page.count(Metric::ProxySent, &[site, service], figure.sent_bytes);
-        figure
-            .events
-            .iter()
-            .for_each(|(event, count)| page.count(Metric::ProxyEvents, &[site, service, &plain(event)], *count));
+        figure.events.iter().for_each(|(event, count)| {
+            page.count(Metric::ProxyEvents, &[site, service, &sanitize_label(event)], *count)
+        });
         for (reason, count) in &figure.reasons {
             let sum = reasons.entry((&figure.site, reason)).or_default();
             *sum = sum.saturating_add(*count);
         }
     }
-    reasons
-        .into_iter()
-        .for_each(|((site, reason), count)| page.count(Metric::ProxyAnswers, &[&plain(site), &plain(reason)], count));
+    reasons.into_iter().for_each(|((site, reason), count)| {
+        page.count(Metric::ProxyAnswers, &[&sanitize_label(site), &sanitize_label(reason)], count)
+    });
 
     for certificate in proxy.certificates {
-        let labels = [&*plain(&certificate.name), &*plain(&certificate.source)];
+        let labels = [&*sanitize_label(&certificate.name), &*sanitize_label(&certificate.source)];
         certificate.expires.inspect(|at| page.count(Metric::ProxyCertificateExpiry, &labels, at.unix_ms() / 1000));
         page.count(Metric::ProxyCertificateFailures, &labels, certificate.failures.into());
     }
@@ -74,14 +73,15 @@ pub(crate) fn put_mesh(page: &mut MetricsSnapshot, state: &MeshState, coordinato
 
 /// Pairs can be many, so a series begins with its first count.
 fn put_pair(page: &mut MetricsSnapshot, MeshStats { side, client, counts }: &MeshStats) {
-    let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
+    let (side, client, service) =
+        (side.map_or("", |side| side.name()), &*sanitize_label(client), &*sanitize_label(&counts.service));
     let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
     let by_label = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
     let by_label = by_label
         .into_iter()
         .flat_map(|(metric, all)| all.iter().map(move |(word, count)| (metric, word.as_str(), *count)));
     for (metric, word, count) in statuses.chain(by_label).filter(|(.., count)| *count > 0) {
-        page.count(metric, &[side, client, service, &plain(word)], count);
+        page.count(metric, &[side, client, service, &sanitize_label(word)], count);
     }
     if counts.waits.iter().any(|count| *count > 0) {
         put_waits(page, Metric::MeshWait, &[side, client, service], counts);
@@ -94,7 +94,7 @@ fn put_waits(page: &mut MetricsSnapshot, metric: Metric, labels: &[&str], figure
 }
 
 /// A label's value without anything that could break the page.
-fn plain(text: &str) -> String {
+fn sanitize_label(text: &str) -> String {
     text.replace(|c: char| !c.is_ascii_alphanumeric() && !"*._-:/".contains(c), "?")
 }
 

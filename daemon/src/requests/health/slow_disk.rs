@@ -13,9 +13,9 @@ use overlay_control::api::Problem;
 /// How long `status` waits for an answer that queues behind a write.
 const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 /// A write that takes so long makes the engines' calls fail.
-const SLOW: Duration = Duration::from_secs(4);
+const SLOW_WRITE: Duration = Duration::from_secs(4);
 /// How long such a write is remembered.
-const REMEMBERED: Duration = Duration::from_secs(300);
+const REMEMBER_FOR: Duration = Duration::from_secs(300);
 
 /// Waits for an answer, unless that takes long while a write is under way.
 pub(super) async fn unless_stalled<T>(answer: impl Future<Output = T>) -> Option<T> {
@@ -30,7 +30,7 @@ pub(super) async fn unless_stalled<T>(answer: impl Future<Output = T>) -> Option
 }
 
 pub(super) fn of_current_write(state_dir: &Path) -> Option<Problem> {
-    durable::oldest_write().filter(|age| *age >= SLOW).and_then(|_| of_stall(state_dir))
+    durable::oldest_write().filter(|age| *age >= SLOW_WRITE).and_then(|_| of_stall(state_dir))
 }
 
 pub(super) fn of_stall(state_dir: &Path) -> Option<Problem> {
@@ -40,7 +40,7 @@ pub(super) fn of_stall(state_dir: &Path) -> Option<Problem> {
 
 pub(super) fn of_recent_write(state_dir: &Path) -> Option<Problem> {
     let (ended, took) =
-        durable::last_slow_write().filter(|(ended, took)| *took >= SLOW && ended.elapsed() < REMEMBERED)?;
+        durable::last_slow_write().filter(|(ended, took)| *took >= SLOW_WRITE && ended.elapsed() < REMEMBER_FOR)?;
     Some(problem(state_dir, &format!("a write took {} s, {} s ago", took.as_secs(), ended.elapsed().as_secs())))
 }
 

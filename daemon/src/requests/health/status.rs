@@ -28,7 +28,7 @@ use overlay_wire::Mtu;
 use crate::discovery::names::NameState;
 use crate::edge::EdgeState;
 use crate::health::problem_table::ProblemTable;
-use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
+use crate::kubernetes::{KubernetesState, allow_all_problem, pod_problems};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
@@ -84,7 +84,7 @@ impl StatusReport {
     pub(crate) fn plumbing_problems(&self) -> Vec<Problem> {
         let mut problems = self.plumbing.problems();
         let blocked = self.firewalls.latest.load();
-        problems.extend(blocked.underlay.iter().chain(&blocked.names).filter_map(ClosedPort::unreported));
+        problems.extend(blocked.underlay.iter().chain(&blocked.names).filter_map(ClosedPort::unreported_problem));
         problems.extend_from_slice(&blocked.web);
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
             problems.retain(|problem| problem.code != INPUT_DROPPED);
@@ -130,7 +130,7 @@ impl StatusReport {
         problems.extend(pod_problems(&self.kubernetes.pod_stats.lock(), Instant::now()));
         let snapshot = self.packet_path.shared.snapshot.load();
         if snapshot.tables.policy.gates().is_some_and(|pod_policy| !pod_policy.policies().is_empty()) {
-            problems.extend(blanket_rule(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
+            problems.extend(allow_all_problem(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
         }
         if self.member_state.is_removed.load(Relaxed) {
             problems.push(Problem {
@@ -149,7 +149,7 @@ impl StatusReport {
         } else if self.settings.config.load().role == MembershipMode::Certified {
             let view = self.gossip_view.view.load();
             let has_lasting_members = view.members.iter().any(|member| member.ephemeral_timeout().is_none());
-            let alone = no_path::alone(&view.members, Instant::now()).filter(|_| has_lasting_members);
+            let alone = no_path::isolation_problem(&view.members, Instant::now()).filter(|_| has_lasting_members);
             problems.extend(alone.map(|problem| no_path::for_kind(problem, view.kind)));
         }
         if self.member_state.is_clock_suspect.load(Relaxed) {
@@ -271,7 +271,7 @@ impl StatusReport {
                 slow_disk::of_recent_write(state_dir)
             });
         }
-        fallbacks.extend(report.is_none().then(fallbacks::workers_late));
+        fallbacks.extend(report.is_none().then(fallbacks::late_workers_problem));
         let counters = report.unwrap_or_default().engine;
         // Short-lived hosts are expected to go.
         let view = self.gossip_view.view.load_full();

@@ -23,7 +23,7 @@ pub(crate) async fn run(
     request: DryRunRequest,
 ) -> Result<Response, ApiError> {
     let guard = Arc::clone(&history_task.history.dry_run_lock).lock_owned().await;
-    let recollection = history_task.recall().await;
+    let recollection = history_task.snapshot().await;
     let tables = state.receiver.lock().tables().policy().cloned();
     let (Some(recollection), Some(tables)) = (recollection, tables) else {
         return Err(ApiError::new(

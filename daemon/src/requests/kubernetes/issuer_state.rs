@@ -21,7 +21,7 @@ impl MembershipRequests {
         let config = self.settings.config.load_full();
         let response = match request {
             NodeMembershipRequest::Standing { issuer } => NodeMembershipResponse::Standing(self.node_status(issuer)),
-            _ if !self.is_node() => return Err(issuer_state::foreign(&config.overlay.cluster)),
+            _ if !self.is_node() => return Err(issuer_state::non_node_refusal(&config.overlay.cluster)),
             NodeMembershipRequest::Found { pod_ranges, outside_pool } => {
                 return issuer_state::create_cluster(&pod_ranges, &outside_pool, &config).await;
             }

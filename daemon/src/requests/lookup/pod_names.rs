@@ -214,7 +214,7 @@ impl NameIndex {
             let labelled = self.pods.get(&address).and_then(|labels| pod_of(labels));
             labelled.or_else(|| Some(served?.pod.as_deref()?.to_owned()))
         };
-        let service = self.called(tuple).or_else(|| self.called(&tuple.reversed()));
+        let service = self.called_service(tuple).or_else(|| self.called_service(&tuple.reversed()));
         let service = service.or_else(|| destination.or(source)?.service.as_deref());
         KubernetesNames {
             source_pod: pod(tuple.src, source),
@@ -224,7 +224,7 @@ impl NameIndex {
     }
 
     /// The Service that the client of a flow called, if the client is on this node.
-    fn called(&self, tuple: &FlowTuple) -> Option<&str> {
+    fn called_service(&self, tuple: &FlowTuple) -> Option<&str> {
         let (client, backend) =
             (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
         self.ports.get(&(backend, tuple.protocol))?;

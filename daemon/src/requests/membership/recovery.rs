@@ -26,7 +26,7 @@ use crate::membership::{IssuerRequest, RecoveryOrder, RightsWork};
 use crate::requests::done;
 
 /// How long a recovery waits for the kept members before it names those that are missing.
-const FOLLOW_WITHIN: Duration = Duration::from_secs(10);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MembershipRequests {
     pub(super) fn recovery_key(&self) -> Result<Response, ApiError> {
@@ -211,7 +211,7 @@ impl MembershipRequests {
 
     /// Waits for the kept hosts that can follow, and returns the names of those that have not answered.
     async fn await_members<'a>(&self, hosts: &'a [RecoveryHost]) -> Vec<&'a String> {
-        let deadline = tokio::time::Instant::now() + FOLLOW_WITHIN;
+        let deadline = tokio::time::Instant::now() + MEMBERS_TIMEOUT;
         loop {
             let Ok(members) =
                 self.director.call(|reply| DirectorRequest::Membership(MembershipChange::Members(reply))).await

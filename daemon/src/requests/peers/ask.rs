@@ -1,4 +1,4 @@
-//! Asking a peer on demand, for `doctor`: its UDP port, the data path, sizes and its clock, all within [`LIMIT`].
+//! Asking a peer on demand, for `doctor`: its UDP port, the data path, sizes and its clock, all within [`TOTAL_TIMEOUT`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,32 +26,32 @@ use crate::state::settings::DaemonSettings;
 
 /// The overall timeout. The waits below add up to a third of it, and a slow round trip may lengthen each round of the
 /// size search.
-pub(crate) const LIMIT: Duration = Duration::from_secs(15);
+pub(crate) const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The number of attempts per query, and their interval.
 const TRIES: u32 = 3;
 const TRY_EVERY: Duration = Duration::from_millis(400);
 /// The timeout of the last attempt.
-const LAST_ANSWER: Duration = Duration::from_millis(700);
+const LAST_TRY_TIMEOUT: Duration = Duration::from_millis(700);
 /// The timeout for a refusal by the peer's host, counted from the second attempt. It outlasts the other attempts.
-const REFUSAL: Duration = Duration::from_millis(1300);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(1300);
 /// Rounds in which sizes are searched, sizes in one round, echoes of each size, and how long a round may take beyond the
 /// usual round trip.
 const SIZE_ROUNDS: usize = 4;
-const SIZES: u16 = 8;
-const EACH_SIZE: u32 = 2;
+const STEPS_PER_ROUND: u16 = 8;
+const ECHOES_PER_SIZE: u32 = 2;
 const SIZE_ROUND: Duration = Duration::from_millis(500);
 /// A round trip longer than this is not waited for.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// The smallest size tried, which every IPv4 host accepts (RFC 791).
-const SMALLEST: u16 = 576;
+const MIN_SIZE: u16 = 576;
 /// Unreachable members are contacted at least every 6 s, so a member heard within this time still gets through.
 const HEARD_WITHIN: Duration = Duration::from_secs(7);
 /// The most clocks queried when no peer is named.
-const CLOCKS: usize = 16;
+const MAX_CLOCKS: usize = 16;
 /// Paths that are measured at once when no peer is named, and how long that may take.
-const PATHS: usize = 16;
-const PATHS_LIMIT: Duration = Duration::from_secs(8);
+const MAX_CONCURRENT_PATHS: usize = 16;
+const PATHS_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(crate) struct PeerAnswers {
     pub asked: PeerFindings,
@@ -128,14 +128,14 @@ impl PeerProber {
     /// Asks reachable members for their clocks. Returns the name of each that answered, and how many seconds it is ahead.
     pub(crate) async fn ask_clocks(&self) -> Vec<(String, i64)> {
         let view = self.gossip_view.view.load_full();
-        let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(CLOCKS);
+        let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(MAX_CLOCKS);
         let mut waiting: Vec<(HostId, &str)> = reachable.map(|member| (member.host, member.name.as_str())).collect();
         let mut offsets = Vec::new();
         let Some(mut answers) = self.probe(waiting.iter().map(|(host, _)| *host).collect(), MemberProbe::Clock).await
         else {
             return offsets;
         };
-        let deadline = tokio::time::Instant::now() + LAST_ANSWER;
+        let deadline = tokio::time::Instant::now() + LAST_TRY_TIMEOUT;
         while !waiting.is_empty() {
             let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.recv()).await else { break };
             let (host, ahead) = match answer {
@@ -156,14 +156,14 @@ impl PeerProber {
     pub(crate) async fn ask_sizes(&self) -> Vec<(String, PathSizes)> {
         let view = self.gossip_view.view.load_full();
         let mut members: Vec<&MemberView> = view.members.iter().filter(|member| member.state.is_reachable()).collect();
-        if members.len() > PATHS {
+        if members.len() > MAX_CONCURRENT_PATHS {
             let first = rand_core::OsRng.next_u32() as usize % members.len();
             members.rotate_left(first);
-            members.truncate(PATHS);
+            members.truncate(MAX_CONCURRENT_PATHS);
         }
         let mut paths = Vec::new();
         for member in members {
-            paths.push(tokio::time::timeout(PATHS_LIMIT, self.measure(member)));
+            paths.push(tokio::time::timeout(PATHS_TIMEOUT, self.measure(member)));
         }
         futures_util::future::join_all(paths).await.into_iter().filter_map(|found| found.ok().flatten()).collect()
     }
@@ -172,7 +172,7 @@ impl PeerProber {
     async fn measure(&self, member: &MemberView) -> Option<(String, PathSizes)> {
         // The first target has the same addresses for every encapsulation.
         let target = *targets(&self.host_info, member, Encapsulation::Wireguard).first()?;
-        self.largest_of(target, &[SMALLEST], LAST_ANSWER).await?;
+        self.largest_of(target, &[MIN_SIZE], LAST_TRY_TIMEOUT).await?;
         Some((member.name.clone(), self.find_size(Some(member.host), target).await?))
     }
 
@@ -194,9 +194,9 @@ impl PeerProber {
             // A member that answers never gets the byte.
             tokio::time::sleep(TRY_EVERY).await;
             match endpoint {
-                Some(to) => {
-                    is_refused(to, self.settings.config.load().plumbing.mark_socket, REFUSAL).await.unwrap_or(false)
-                }
+                Some(to) => is_refused(to, self.settings.config.load().plumbing.mark_socket, REFUSAL_TIMEOUT)
+                    .await
+                    .unwrap_or(false),
                 None => false,
             }
         };
@@ -217,7 +217,7 @@ impl PeerProber {
         let begun = Instant::now();
         for left in (0..TRIES).rev() {
             let mut answers = self.probe(vec![member], MemberProbe::Reach).await?;
-            let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
+            let wait = if left > 0 { TRY_EVERY } else { LAST_TRY_TIMEOUT };
             let answer = tokio::time::timeout(wait, async {
                 while let Some(answer) = answers.recv().await {
                     if let MemberAnswer::Reached { host, round_trip } = answer
@@ -240,7 +240,7 @@ impl PeerProber {
         let member = member?;
         for left in (0..TRIES).rev() {
             let mut answers = self.probe(vec![member], MemberProbe::Clock).await?;
-            let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
+            let wait = if left > 0 { TRY_EVERY } else { LAST_TRY_TIMEOUT };
             let answer = tokio::time::timeout(wait, async {
                 while let Some(answer) = answers.recv().await {
                     match answer {
@@ -266,7 +266,7 @@ impl PeerProber {
         for sequence in 1..=TRIES {
             rounds.iter().for_each(|echoes| echoes.send(sequence, probe::PAYLOAD));
             let last = sequence == TRIES;
-            let deadline = Instant::now() + if last { LAST_ANSWER } else { TRY_EVERY / 2 };
+            let deadline = Instant::now() + if last { LAST_TRY_TIMEOUT } else { TRY_EVERY / 2 };
             let done = |echoes: &EchoSession| echoes.answered() == sequence;
             while Instant::now() < deadline && !(last && rounds.iter().all(done)) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -280,7 +280,7 @@ impl PeerProber {
         let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(member?))?;
         let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;
         let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(MAX_ROUND_TRIP);
-        let mut sizes = PathSizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };
+        let mut sizes = PathSizes { advertised, largest: advertised.min(MIN_SIZE), overhead, route: None };
         if self.largest_of(target, &[advertised], wait).await.is_some() {
             return Some(PathSizes { largest: advertised, ..sizes });
         }
@@ -296,8 +296,9 @@ impl PeerProber {
                 (sizes.largest, refused) = (refused, advertised);
                 continue;
             }
-            let between = |part: u16| sizes.largest + (u32::from(gap) * u32::from(part) / u32::from(SIZES)) as u16;
-            let mut tried: Vec<u16> = (1..SIZES).map(between).filter(|size| *size > sizes.largest).collect();
+            let between =
+                |part: u16| sizes.largest + (u32::from(gap) * u32::from(part) / u32::from(STEPS_PER_ROUND)) as u16;
+            let mut tried: Vec<u16> = (1..STEPS_PER_ROUND).map(between).filter(|size| *size > sizes.largest).collect();
             tried.dedup();
             let largest = self.largest_of(target, &tried, wait).await.unwrap_or(sizes.largest);
             refused = tried.into_iter().find(|size| *size > largest).unwrap_or(refused);
@@ -311,11 +312,11 @@ impl PeerProber {
     /// The largest of these sizes that comes back.
     async fn largest_of(&self, target: EchoTarget, tried: &[u16], wait: Duration) -> Option<u16> {
         let headers = if target.to.is_ipv4() { 28 } else { 48 };
-        let echoes = EchoSession::begin(&self.packet_path, target, tried.len() as u32 * EACH_SIZE);
-        for (sequence, size) in (1..).zip(tried.iter().flat_map(|size| [size; EACH_SIZE as usize])) {
+        let echoes = EchoSession::begin(&self.packet_path, target, tried.len() as u32 * ECHOES_PER_SIZE);
+        for (sequence, size) in (1..).zip(tried.iter().flat_map(|size| [size; ECHOES_PER_SIZE as usize])) {
             echoes.send(sequence, usize::from(*size).saturating_sub(headers));
         }
-        let size_of = |sequence: u32| tried.get(((sequence - 1) / EACH_SIZE) as usize).copied();
+        let size_of = |sequence: u32| tried.get(((sequence - 1) / ECHOES_PER_SIZE) as usize).copied();
         let deadline = Instant::now() + wait;
         let complete = |answered: &[u32]| {
             answered.iter().filter_map(|sequence| size_of(*sequence)).max() == tried.iter().max().copied()

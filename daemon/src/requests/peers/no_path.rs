@@ -116,7 +116,7 @@ pub(crate) fn explain(
 
 /// The problem of a certified member that no other member answers. Members ignore a host that was revoked while it was away, so it
 /// never learns of the revocation.
-pub(crate) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
+pub(crate) fn isolation_problem(members: &[MemberView], now: Instant) -> Option<Problem> {
     let is_silent = |member: &MemberView| match member.state {
         MemberState::New => now.saturating_duration_since(member.since) > ANSWERS_WITHIN,
         state => !state.is_reachable(),
@@ -137,7 +137,7 @@ pub(crate) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
     })
 }
 
-/// Adapts the advice of [`alone`] to a Kubernetes node, which joins by itself.
+/// Adapts the advice of [`isolation_problem`] to a Kubernetes node, which joins by itself.
 pub(crate) fn for_kind(problem: Problem, kind: HostKind) -> Problem {
     let next = "let UDP port 51821 through between the nodes, and see `kubectl -n overlay-system get pods -o wide`; else `overlayctl doctor`";
     if kind == HostKind::Node { Problem { next: next.to_owned(), ..problem } } else { problem }
@@ -218,7 +218,7 @@ mod tests {
         let gone = MemberView { down_reason: Some(DownReason::Left), ..down.clone() };
         let is_alone = |members: &[&MemberView], now| {
             let members: Vec<MemberView> = members.iter().copied().cloned().collect();
-            alone(&members, now).is_some()
+            isolation_problem(&members, now).is_some()
         };
         assert!(is_alone(&[&down, &unheard], now) && is_alone(&[&down, &gone], now));
         assert!(!is_alone(&[&down, &unheard], start), "one may answer yet");

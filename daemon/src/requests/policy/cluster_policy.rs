@@ -75,7 +75,7 @@ fn parse(text: &str) -> Result<PolicyFile, ApiError> {
 }
 
 /// The warning for a file without a `default` line, if the previous default was stricter.
-fn widened(before: DefaultPolicy) -> Option<String> {
+fn looser_default_warning(before: DefaultPolicy) -> Option<String> {
     let is_wider = before == DefaultPolicy::Deny;
     is_wider.then(|| {
         "the file has no `default` line, so `default members` counts, and no longer `default deny`: is its end missing?".to_owned()
@@ -210,7 +210,10 @@ impl ClusterPolicyRequests {
         };
 
         let mut notes = self.policy_requests.warnings_after(&file.policy, &proposal.changes);
-        notes.extend(widened(before.default).filter(|_| !file.has_default && proposal.source == ChangeSource::Command));
+        notes.extend(
+            looser_default_warning(before.default)
+                .filter(|_| !file.has_default && proposal.source == ChangeSource::Command),
+        );
         notes.extend(lost_protection(&before, &file.policy));
         notes
     }
@@ -282,7 +285,7 @@ impl ClusterPolicyRequests {
 
     fn policy_hosts(&self, now: Instant) -> Vec<PolicyHost> {
         let (state, heard, view) =
-            (self.policy_state.state.load(), self.policy_state.heard.load(), self.gossip_view.view.load());
+            (self.policy_state.state.load(), self.policy_state.member_statuses.load(), self.gossip_view.view.load());
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
         let own_name = self.settings.config.load().node.name.clone();
         let own = std::iter::once((self.host_info.id, own_name, true));
@@ -317,7 +320,7 @@ impl ClusterPolicyRequests {
 
     /// Names the members that have been reachable for long without reporting the newest revision.
     fn lagging_hosts(&self) -> Option<Problem> {
-        let heard = self.policy_state.heard.load();
+        let heard = self.policy_state.member_statuses.load();
         let (own, known_since) = heard.get(&self.host_info.id)?;
         let is_lagging = |member: &&MemberView| {
             let has_it = heard

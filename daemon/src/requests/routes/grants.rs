@@ -1,4 +1,4 @@
-//! Grants of networks behind members, in a cluster with an authority.
+//! Grants, in a cluster with an authority. A grant permits a member to announce a network behind it.
 //!
 //! The store remembers grants, and certificates enforce them. A command changes the certificate first and then the store, both under
 //! the write lock, so an issuer's refusal leaves nothing behind.
@@ -44,7 +44,7 @@ impl MembershipRequests {
         let member = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
 
         let transaction = self.writer.begin().await?;
-        let earlier = self.held_by(member).map_err(|_| unknown())?;
+        let earlier = self.certificate_of(member).map_err(|_| unknown())?;
         let is_reissued = self.change_certificate(member, prefix, action).await?;
         let stored = self.store_grant(transaction, member, prefix, &earlier).await?;
 
@@ -67,13 +67,13 @@ impl MembershipRequests {
                 Err(error) => error,
             };
 
-        if self.take_back(member, prefix, earlier).await.is_err() {
+        if self.undo_regrant(member, prefix, earlier).await.is_err() {
             error.what = format!("the certificate of {} was changed, but the change is not stored", earlier.name);
         }
         Err(error)
     }
 
-    async fn take_back(&self, member: HostId, prefix: Prefix, earlier: &Certificate) -> Result<(), ApiError> {
+    async fn undo_regrant(&self, member: HostId, prefix: Prefix, earlier: &Certificate) -> Result<(), ApiError> {
         if !earlier.grants.iter().any(|grant| grant.permits(&prefix)) {
             self.change_certificate(member, prefix, GrantAction::End).await?;
         }
@@ -97,7 +97,7 @@ impl MembershipRequests {
         members.chain(own).collect()
     }
 
-    pub(crate) fn held_by(&self, member: HostId) -> Result<Certificate, ApiError> {
+    pub(crate) fn certificate_of(&self, member: HostId) -> Result<Certificate, ApiError> {
         let held = self.member_state.certificate_of(member, &self.gossip_view).map(|signed| signed.certificate);
         held.ok_or_else(|| not_found("member", &member.to_string(), "overlayctl cert list"))
     }
@@ -116,9 +116,9 @@ impl MembershipRequests {
         prefix: Prefix,
         action: GrantAction,
     ) -> Result<bool, ApiError> {
-        let name = self.held_by(member)?.name;
+        let name = self.certificate_of(member)?.name;
         for attempt in 0..=ATTEMPTS.0 {
-            let held = self.held_by(member)?;
+            let held = self.certificate_of(member)?;
             if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &name, action, &why))? {
                 return Ok(attempt > 0);
             }

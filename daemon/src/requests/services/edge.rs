@@ -26,8 +26,8 @@ use crate::state::gossip_view::GossipView;
 use crate::state::settings::DaemonSettings;
 
 /// The timeout and poll interval for the election of a new address.
-const ELECTION: Duration = Duration::from_secs(4);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct EdgeRequests {
@@ -107,10 +107,10 @@ impl EdgeRequests {
         let is_decided = |address: &EdgeAddress| address.announcer.is_some() || address.here == LocalEdgeRole::Blocked;
         let elected = async {
             while !self.reported(addresses).iter().all(is_decided) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(ELECTION, elected).await;
+        let _ = tokio::time::timeout(ELECTION_TIMEOUT, elected).await;
         self.reported(addresses).iter().map(election_note).collect()
     }
 

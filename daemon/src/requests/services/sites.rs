@@ -105,8 +105,8 @@ impl SiteRequests {
             ))),
             SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
             SiteRequest::Forget { name } => self.forget(&name).await,
-            SiteRequest::Confirm => self.give_verdict(TrialVerdict::Confirm).await,
-            SiteRequest::Rollback => self.give_verdict(TrialVerdict::Rollback).await,
+            SiteRequest::Confirm => self.end_trial(TrialVerdict::Confirm).await,
+            SiteRequest::Rollback => self.end_trial(TrialVerdict::Rollback).await,
             SiteRequest::Figures => {
                 self.check_proxy()?;
                 Ok(Response::SiteFigures(self.coordinator.read().site_metrics().cloned().collect()))
@@ -154,7 +154,7 @@ impl SiteRequests {
         Ok(done(answer.changed, answer.notes))
     }
 
-    async fn give_verdict(&self, verdict: TrialVerdict) -> Result<Response, ApiError> {
+    async fn end_trial(&self, verdict: TrialVerdict) -> Result<Response, ApiError> {
         let answer = self.writer.end_trials(&[self], verdict, None).await?.report.into_done()?;
         Ok(done(answer.changed, answer.notes))
     }
@@ -260,7 +260,7 @@ impl SiteRequests {
     }
 
     async fn locate(&self, host: String, port: u16, trusted: Vec<String>) -> Result<Vec<SocketAddr>, ApiError> {
-        if let Some(proxies) = self.inner_site(&host) {
+        if let Some(proxies) = self.inner_name_proxies(&host) {
             return Ok(proxies.into_iter().map(|address| SocketAddr::new(address, port)).collect());
         }
         let resolved = match host.parse() {
@@ -284,13 +284,13 @@ impl SiteRequests {
     }
 
     /// The proxies that serve an inner name.
-    fn inner_site(&self, host: &str) -> Option<Vec<IpAddr>> {
+    fn inner_name_proxies(&self, host: &str) -> Option<Vec<IpAddr>> {
         let label = host.strip_suffix(&format!(".site.{}", self.sites.tables.borrow().domain))?;
         self.sites.requirements.borrow().names.get(label).cloned()
     }
 
     async fn lookup(&self, host: String) -> Result<Vec<IpAddr>, ApiError> {
-        if let Some(proxies) = self.inner_site(&host) {
+        if let Some(proxies) = self.inner_name_proxies(&host) {
             return Ok(proxies);
         }
 

@@ -99,7 +99,7 @@ impl PacketTracer {
         let mut tables = shared.snapshot.load().tables.clone();
 
         let alias = shared.learned.alias_of(&addresses, &name);
-        let is_of_cluster = lookups.is_of_cluster(&name);
+        let is_of_cluster = lookups.is_kubernetes_name(&name);
         let query =
             NameQuery { addresses: &addresses, name: &name, alias: alias.as_deref(), is_of_cluster, has_engine: false };
         let is_echo = matches!(test.protocol, ICMP | ICMPV6);

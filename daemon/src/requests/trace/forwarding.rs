@@ -33,7 +33,7 @@ impl PacketTracer {
 
         let tun = &config.overlay.interface;
         let outside = |address: IpAddr| match self.sender(address) {
-            SenderKind::Outside | SenderKind::Behind => {
+            SenderKind::Outside | SenderKind::AnnouncedNetwork => {
                 outgoing_interfaces(&[address], config.plumbing.mark_socket).pop_first()
             }
             _ => None,

@@ -32,13 +32,13 @@ impl PacketTracer {
     }
 
     /// The address of this host's prefix with a number, in the family of another.
-    pub(super) fn numbered(&self, number: u8, like: IpAddr) -> Option<IpAddr> {
+    pub(super) fn own_prefix_address(&self, number: u8, like: IpAddr) -> Option<IpAddr> {
         let config = self.settings.config.load();
         config.node.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number.into())
     }
 
     /// The first steps of a packet that the kernel translates, drops or keeps out of the overlay.
-    pub(super) async fn in_kernel(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<ArrivalSteps> {
+    pub(super) async fn kernel_steps(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<ArrivalSteps> {
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         let sender = self.sender(packet.src);
@@ -46,7 +46,7 @@ impl PacketTracer {
             return None;
         }
         if tables.is_node {
-            return self.at_node(packet, sender).await;
+            return self.node_port_steps(packet, sender).await;
         }
         let is_to_host = self.is_own(packet.dst);
         let is_virtual = self.packet_path.shared.services.load().is_virtual(packet.dst);
@@ -61,7 +61,7 @@ impl PacketTracer {
             if let Some(claim) = self.gossip_view.view.load().rib.why_ip(packet.src).refused.first() {
                 advice += &format!(
                     "; or the refused route of {}: `overlayctl route why {}`",
-                    super::shown(&claim.name),
+                    super::name_or_this_host(&claim.name),
                     claim.prefix
                 );
             }
@@ -83,12 +83,12 @@ impl PacketTracer {
             return self.through_port(packet, sender, target).await;
         }
 
-        let is_beside_overlay = self.is_beside_overlay(packet.dst);
+        let is_outside_overlay = self.is_outside_overlay(packet.dst);
         match sender {
-            SenderKind::Host if is_beside_overlay || is_to_host => {
+            SenderKind::Host if is_outside_overlay || is_to_host => {
                 self.through_frontend(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
             }
-            SenderKind::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
+            SenderKind::Outside if is_outside_overlay && self.host_at(packet.dst).is_some() => {
                 end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
             }
             _ => None,
@@ -96,7 +96,7 @@ impl PacketTracer {
     }
 
     /// The first step of a packet to a NodePort, an external address or a hostPort. A Service wins over a hostPort.
-    async fn at_node(&self, packet: &TracedPacket, sender: SenderKind) -> Option<ArrivalSteps> {
+    async fn node_port_steps(&self, packet: &TracedPacket, sender: SenderKind) -> Option<ArrivalSteps> {
         let is_to_host = self.is_own(packet.dst);
         let called = SocketAddr::new(packet.dst, packet.dst_port);
         // The daemon itself translates what pods send to other addresses, and to external addresses that this node has.
@@ -114,19 +114,19 @@ impl PacketTracer {
         }
 
         let step = self.own_step("route", TraceOutcome::Pass, BY_OWN_ROUTES.to_owned());
-        (sender == SenderKind::Host && self.is_beside_overlay(packet.dst)).then(|| ArrivalSteps::of(step, None))
+        (sender == SenderKind::Host && self.is_outside_overlay(packet.dst)).then(|| ArrivalSteps::of(step, None))
     }
 
     /// A node's packet with the source that its kernel gives it on the way into the overlay.
     pub(super) fn with_node_source(&self, packet: TracedPacket) -> TracedPacket {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_own_pod = tables.local.prefixes.iter().any(|own| own.contains(packet.dst));
-        let enters = tables.is_node && !self.is_beside_overlay(packet.dst) && !is_own_pod;
+        let enters = tables.is_node && !self.is_outside_overlay(packet.dst) && !is_own_pod;
         let source = tables.host_address(packet.src).filter(|_| enters && self.is_own(packet.src));
         TracedPacket { src: source.unwrap_or(packet.src), ..packet }
     }
 
-    fn is_beside_overlay(&self, address: IpAddr) -> bool {
+    fn is_outside_overlay(&self, address: IpAddr) -> bool {
         let shared = &self.packet_path.shared;
         !shared.services.load().is_virtual(address) && shared.snapshot.load().tables.is_outside(address)
     }
@@ -155,7 +155,7 @@ impl PacketTracer {
             }
             Some(OwnPortOutcome::Served(_)) => return None,
             Some(OwnPortOutcome::Redirected(translated)) => translated.src,
-            None if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
+            None if !is_local || packet.dst.is_loopback() => self.own_prefix_address(1, packet.dst)?,
             None => packet.dst,
         };
         let text = format!("the port is published, and leads to {target}, which sees {src}");

@@ -19,7 +19,7 @@ use overlay_wire::policy::RequestCheck;
 use super::PacketTracer;
 
 /// The numbers of pages. An IPv4 header has 20 bytes.
-pub(super) const PAGES: RangeInclusive<u16> = 1..=19;
+pub(super) const PAGE_NUMBERS: RangeInclusive<u16> = 1..=19;
 /// The name of a page's steps.
 const PAGE_STEP: &str = "checks";
 
@@ -49,7 +49,7 @@ impl PacketTracer {
                     format!("{start}: the connection passes the proxy at {}, which routes each request", proxy.ip());
                 self.own_step(MESH_STEP, TraceOutcome::Pass, text)
             }
-            (_, None) => self.down(MESH_STEP, &start, Some(mesh)),
+            (_, None) => self.proxy_down_step(MESH_STEP, &start, Some(mesh)),
         })
     }
 
@@ -64,7 +64,7 @@ impl PacketTracer {
         // The texts must fit in 112 characters, in case another host asked.
         let text = match (mesh.and_then(|mesh| mesh.proxy_for(tuple.src)), inspection) {
             (Some(_), _) => format!("{start}: the connection passes this host's proxy, which checks each"),
-            (None, RequestInspection::Enforced) => return Some(self.down(REQUESTS_STEP, start, mesh)),
+            (None, RequestInspection::Enforced) => return Some(self.proxy_down_step(REQUESTS_STEP, start, mesh)),
             (None, _) => {
                 "rules on audit are about its requests; the proxy does not run, so they pass unchecked".to_owned()
             }
@@ -73,7 +73,7 @@ impl PacketTracer {
     }
 
     /// Ends the path of a connection between neighbours on a bridge, if its requests would have to be checked.
-    pub(super) fn stop_neighbour(&self, packet: &TracedPacket, steps: &mut Vec<TraceStep>) {
+    pub(super) fn stop_same_bridge_path(&self, packet: &TracedPacket, steps: &mut Vec<TraceStep>) {
         let shared = &self.packet_path.shared;
         let (table, snapshot) = (shared.services.load(), shared.snapshot.load());
         let mut blocks = table.mesh().into_iter().flat_map(|mesh| &mesh.bridged);
@@ -96,7 +96,7 @@ impl PacketTracer {
         let Some(TraceStep { host: name, .. }) = found else { return Ok(Vec::new()) };
         let Some(PrefixOwner::Member(host)) = self.owner(packet.dst) else { return Ok(self.own_checks(packet)) };
         let mut text = String::new();
-        for size in PAGES {
+        for size in PAGE_NUMBERS {
             let (page, _) = self.ask_part(host, &TracedPacket { size, ..*packet }).await;
             let Some(page) = page.first().filter(|step| step.step == PAGE_STEP) else { break };
             text.push_str(&page.text);
@@ -112,7 +112,7 @@ impl PacketTracer {
         if tables.is_own_container(packet.dst) { tables.request_checks(&tuple_of(packet)) } else { Vec::new() }
     }
 
-    fn down(&self, step: &str, start: &str, mesh: Option<&MeshTable>) -> TraceStep {
+    fn proxy_down_step(&self, step: &str, start: &str, mesh: Option<&MeshTable>) -> TraceStep {
         let state = if mesh.is_none_or(|mesh| mesh.is_starting) { "is still starting" } else { "does not run" };
         let text = format!("{start}, and this host's proxy {state} ({})", DropReason::MeshDown);
         let permit = Some("a running mesh proxy; `overlayctl status` says what to do".to_owned());
@@ -160,7 +160,7 @@ mod tests {
             is_audited: number % 2 == 0,
         };
         let checks: Vec<RequestCheck> = (0..40).map(check).collect();
-        let pages: Vec<TraceStep> = PAGES.flat_map(|number| answer::parse("b", page(&checks, number))).collect();
+        let pages: Vec<TraceStep> = PAGE_NUMBERS.flat_map(|number| answer::parse("b", page(&checks, number))).collect();
         assert!((3..10).contains(&pages.len()), "{} pages", pages.len());
         let text: String = pages.into_iter().map(|page| page.text).collect();
         assert_eq!(serde_json::from_str::<Vec<RequestCheck>>(&text).unwrap(), checks);
@@ -170,6 +170,6 @@ mod tests {
     fn no_traced_packet_has_the_size_of_a_page() {
         let address = [10, 42, 0, 4].into();
         let bare = FlowTuple { src: address, dst: address, protocol: 47, src_port: 0, dst_port: 0 };
-        assert!(smallest(&bare) > *PAGES.end());
+        assert!(smallest(&bare) > *PAGE_NUMBERS.end());
     }
 }

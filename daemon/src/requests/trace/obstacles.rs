@@ -45,7 +45,7 @@ impl PacketTracer {
     }
 
     /// The doubt about a packet from or to a Docker container of this host, while some of those are cut off.
-    pub(super) fn detachment_doubt(&self, packet: &TracedPacket) -> Option<String> {
+    pub(super) fn detachment_warning(&self, packet: &TracedPacket) -> Option<String> {
         let problem = self.engine_requests.detachment()?;
         let attachments = self.plumbing.residents().borrow().clone();
         let mut ends = attachments

@@ -32,9 +32,9 @@ impl PacketTracer {
         let target = self.published_target(called).await?;
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
         let src = match sender {
-            _ if !is_near => self.numbered(1, called.dst)?,
-            SenderKind::Container => self.numbered(2, called.dst)?,
-            _ if self.is_on_inner_bridge(called).await => self.numbered(2, called.dst)?,
+            _ if !is_near => self.own_prefix_address(1, called.dst)?,
+            SenderKind::Container => self.own_prefix_address(2, called.dst)?,
+            _ if self.is_on_inner_bridge(called).await => self.own_prefix_address(2, called.dst)?,
             _ => called.src,
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };

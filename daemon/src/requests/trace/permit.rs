@@ -40,8 +40,11 @@ impl PacketTracer {
                             "the labels of {address}, which its host tells when it is reached; or the rule `{rule}` in front"
                         )
                     }
-                    Some(DecidedBy::Gate(direction)) => pod_policy::opening(tables.policy.gates()?, direction, packet)
-                        .unwrap_or_else(|| "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()),
+                    Some(DecidedBy::Gate(direction)) => {
+                        pod_policy::permitting_change(tables.policy.gates()?, direction, packet).unwrap_or_else(|| {
+                            "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()
+                        })
+                    }
                     Some(DecidedBy::PodLabels(of)) => {
                         pod_policy::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
                     }

@@ -21,7 +21,7 @@ const VOLATILE_LABELS: [&str; 5] = [
 ];
 
 /// The change that would permit a packet at ingress or egress; `None` unless a policy stops it, as far as this node knows.
-pub(super) fn opening(
+pub(super) fn permitting_change(
     pod_policy: &CompiledPodPolicy,
     direction: PolicyDirection,
     packet: &TracedPacket,
@@ -65,7 +65,7 @@ pub(super) fn advise_on_remote(step: &mut TraceStep, pod_policy: &CompiledPodPol
     let direction = PolicyDirection::ALL.into_iter().find(|direction| step.text.starts_with(&format!("{direction} ")));
     let advice = direction
         .filter(|_| step.outcome == TraceOutcome::Denied)
-        .and_then(|direction| opening(pod_policy, direction, packet));
+        .and_then(|direction| permitting_change(pod_policy, direction, packet));
     step.permit = advice.or(step.permit.take());
 }
 
@@ -148,14 +148,14 @@ mod tests {
     fn isolated_pod_gets_a_rule_to_paste() {
         let pod_policy = pod_policy(r#""namespace""#, "");
         assert_eq!(
-            opening(&pod_policy, PolicyDirection::Ingress, &packet(WEB, 6)).unwrap(),
+            permitting_change(&pod_policy, PolicyDirection::Ingress, &packet(WEB, 6)).unwrap(),
             "a NetworkPolicy in the namespace bank that selects db, with the ingress rule `{from: [{namespaceSelector: \
              {matchLabels: {kubernetes.io/metadata.name: \"shop\"}}, podSelector: {matchLabels: {app: \"web\"}}}], \
              ports: [{protocol: TCP, port: 5432}]}`"
         );
-        let ping = opening(&pod_policy, PolicyDirection::Ingress, &packet([192, 0, 2, 1], 1)).unwrap();
+        let ping = permitting_change(&pod_policy, PolicyDirection::Ingress, &packet([192, 0, 2, 1], 1)).unwrap();
         assert!(ping.ends_with("`{from: [{ipBlock: {cidr: \"192.0.2.1/32\"}}]}`"), "{ping}");
-        assert_eq!(opening(&pod_policy, PolicyDirection::Egress, &packet(WEB, 6)), None);
+        assert_eq!(permitting_change(&pod_policy, PolicyDirection::Egress, &packet(WEB, 6)), None);
     }
 
     #[test]

@@ -98,7 +98,7 @@ impl PacketTracer {
         let is_replaced = match self.sender(packet.src) {
             SenderKind::Host => is_outside,
             SenderKind::Container => is_outside && host != own && self.settings.config.load().plumbing.masquerade,
-            SenderKind::Behind | SenderKind::Spoke | SenderKind::Peer | SenderKind::Outside => false,
+            SenderKind::AnnouncedNetwork | SenderKind::Spoke | SenderKind::Peer | SenderKind::Outside => false,
         };
         let source = if is_replaced { self.source_towards(packet.dst)? } else { packet.src };
 
@@ -116,7 +116,7 @@ impl PacketTracer {
     }
 
     /// Says where a path goes on that reaches another host beside the overlay.
-    pub(super) fn rest_elsewhere(&self, packet: &TracedPacket, receiver: &TraceReceiver) -> Option<String> {
+    pub(super) fn continuation_note(&self, packet: &TracedPacket, receiver: &TraceReceiver) -> Option<String> {
         let TraceReceiver { host, source, is_proxy } = receiver;
         let is_elsewhere =
             !is_proxy && *host != self.settings.config.load().node.name && self.owner(packet.dst).is_none();

@@ -14,7 +14,7 @@ pub(super) enum SenderKind {
     /// One of its containers.
     Container,
     /// A machine in a network that it announces.
-    Behind,
+    AnnouncedNetwork,
     /// One of its devices, or a machine in a foreign peer's network that it announces.
     Spoke,
     /// A member or a foreign peer.
@@ -36,7 +36,7 @@ impl PacketTracer {
             Some(OwnerLocation::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => {
                 SenderKind::Container
             }
-            Some(OwnerLocation::Local) => SenderKind::Behind,
+            Some(OwnerLocation::Local) => SenderKind::AnnouncedNetwork,
             Some(OwnerLocation::Peer(_)) => SenderKind::Peer,
             None if tables.is_outside(source) => SenderKind::Outside,
             None => SenderKind::Peer,

@@ -63,7 +63,7 @@ impl PacketTracer {
             TrafficPolicy::Local => "the Service's internalTrafficPolicy is Local, and the source is on another node",
         };
         let what = format!("packets from {} to {service} do not pass this node", packet.src);
-        Err(ApiError::new(Code::Invalid, what, why, self.run_elsewhere(host, packet.src)))
+        Err(ApiError::new(Code::Invalid, what, why, self.other_host_advice(host, packet.src)))
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
@@ -220,7 +220,7 @@ impl PacketTracer {
     }
 
     /// The packet as the filter sees it: from the address that its container has in the destination's network, if that is needed.
-    pub(super) fn with_sibling(&self, packet: TracedPacket) -> TracedPacket {
+    pub(super) fn with_source_in_network(&self, packet: TracedPacket) -> TracedPacket {
         let client = SocketAddr::new(packet.src, packet.src_port);
         let server = SocketAddr::new(packet.dst, packet.dst_port);
         let is_translatable =

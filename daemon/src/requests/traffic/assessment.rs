@@ -1,4 +1,4 @@
-//! Works out what a change opens, beside the change itself.
+//! Works out which traffic a change newly allows (its *openings*), alongside the change itself. That computation is the *survey*.
 //!
 //! A request that wants this runs inside [`ExposureAssessor::run`]. Whichever handler it reaches, its reviewed edits pass [`assess_change`]
 //! on their way to the store. The survey then runs as a task of its own, and only a refusal of openings waits for it.
@@ -25,7 +25,7 @@ const REPORT_TIME: Duration = Duration::from_secs(1);
 /// The same where the answer decides, and for a change that is only checked.
 const LONG_REPORT_TIME: Duration = Duration::from_secs(10);
 /// How long the answer to a change that is active waits for its survey.
-const GRACE: Duration = Duration::from_secs(2);
+const SURVEY_GRACE: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
     static ASSESSMENT: Arc<ChangeAssessment>;
@@ -38,7 +38,7 @@ pub(crate) struct ExposureAssessor {
     pub(crate) exposure_reader: Arc<ExposureReader>,
 }
 
-/// What becomes of a request's survey.
+/// The use of a request's survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SurveyPurpose {
     /// It accompanies a change, and must not hold it up.
@@ -108,7 +108,7 @@ impl ExposureAssessor {
         let response = ASSESSMENT.scope(Arc::clone(&assessment), handling).await?;
 
         let mut exposure = ExposureChange::default();
-        let max_wait = if purpose == SurveyPurpose::Inform { GRACE } else { 3 * LONG_REPORT_TIME };
+        let max_wait = if purpose == SurveyPurpose::Inform { SURVEY_GRACE } else { 3 * LONG_REPORT_TIME };
         let surveys = std::mem::take(&mut *assessment.surveys.lock());
         for survey in surveys {
             let Ok(Ok(change)) = timeout(max_wait, survey).await else {

@@ -29,9 +29,9 @@ use crate::state::packet_path::PacketPath;
 /// Packet bytes per batch. With base64 and metadata, a batch stays below the 1 MiB frame limit.
 const BATCH_BYTES: usize = 384 << 10;
 /// How long packets are gathered.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// How many addresses a capture remembers having asked for.
-const MAX_ASKED: usize = 4096;
+const MAX_LABEL_REQUESTS: usize = 4096;
 
 /// A running capture.
 pub(crate) struct CaptureSession {
@@ -43,7 +43,7 @@ pub(crate) struct CaptureSession {
     containers: Arc<ContainerLookup>,
     container_index: ContainerIndex,
     /// The addresses whose labels were asked for.
-    asked: HashSet<IpAddr>,
+    labels_requested: HashSet<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub(crate) struct CaptureRequests {
 
 impl CaptureRequests {
     /// Resolves a request into the selection of packets to capture.
-    pub(crate) async fn choice_of(&self, request: &CaptureRequest) -> Result<CaptureSelector, ApiError> {
+    pub(crate) async fn selector_of(&self, request: &CaptureRequest) -> Result<CaptureSelector, ApiError> {
         let filter: CaptureFilter =
             request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
                 ApiError::new(
@@ -100,7 +100,7 @@ impl CaptureRequests {
     }
 
     pub(crate) async fn begin_capture(&self, request: &CaptureRequest) -> Result<CaptureSession, ApiError> {
-        let choice = self.choice_of(request).await?;
+        let choice = self.selector_of(request).await?;
         let container_index = self.containers.index().await;
         let captures = &self.packet_path.shared.captures;
         if request.back_ms.is_some() && !captures.keeps() {
@@ -133,7 +133,7 @@ impl CaptureRequests {
         let index = PodDirectory::current(&self.gossip_view, &self.packet_path).index();
         Ok(CaptureSession {
             director: self.director.clone(),
-            asked: HashSet::new(),
+            labels_requested: HashSet::new(),
             gossip_view: self.gossip_view.clone(),
             packet_path: self.packet_path.clone(),
             capture,
@@ -147,11 +147,11 @@ impl CaptureRequests {
 impl CaptureSession {
     /// Asks for the labels of addresses that are seen for the first time, so that later packets have names.
     fn ask_for_labels(&mut self, packets: &[CaptureRecord]) {
-        if self.asked.len() > MAX_ASKED {
-            self.asked.clear();
+        if self.labels_requested.len() > MAX_LABEL_REQUESTS {
+            self.labels_requested.clear();
         }
         let addresses = packets.iter().filter_map(|packet| packet.headers.as_ref()).flat_map(|it| [it.src, it.dst]);
-        let new: Vec<IpAddr> = addresses.filter(|address| self.asked.insert(*address)).collect();
+        let new: Vec<IpAddr> = addresses.filter(|address| self.labels_requested.insert(*address)).collect();
         if !new.is_empty() {
             label_lookup::prefetch(&self.director, new);
         }
@@ -161,14 +161,14 @@ impl CaptureSession {
 impl CaptureBatches for CaptureSession {
     async fn next(&mut self) -> CaptureBatch {
         self.capture.tap.arrived().await;
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_INTERVAL).await;
         self.containers.refresh(&mut self.container_index).await;
         let (packets, lost) = self.capture.tap.take(BATCH_BYTES);
         self.ask_for_labels(&packets);
         self.index.refresh(PodDirectory::current(&self.gossip_view, &self.packet_path));
         let packets = packets
             .iter()
-            .map(|packet| shown(&self.packet_path.shared, &self.index, &self.container_index, packet))
+            .map(|packet| describe_packet(&self.packet_path.shared, &self.index, &self.container_index, packet))
             .collect();
         CaptureBatch { packets, lost }
     }
@@ -180,7 +180,12 @@ fn tuple_of(headers: &Headers) -> FlowTuple {
     FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 
-fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, packet: &CaptureRecord) -> CapturedPacket {
+fn describe_packet(
+    shared: &SharedRef,
+    index: &NameIndex,
+    containers: &ContainerIndex,
+    packet: &CaptureRecord,
+) -> CapturedPacket {
     let snapshot = shared.snapshot.load();
     let tables = &snapshot.tables;
     let name = |peer| tables.peer_name(OwnerLocation::Peer(peer));

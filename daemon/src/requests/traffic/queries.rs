@@ -58,14 +58,14 @@ const BURST: Duration = Duration::from_secs(3);
 /// The bytes that gossip adds to a query and to its answer.
 const OVERHEAD: usize = 200;
 /// How long an answer is waited for, and how often.
-const ANSWER: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const TRIES: usize = 2;
 /// The most members that are asked at once for what they have open, and the longest report of one.
 const REPORTS_AT_ONCE: usize = 32;
 const MAX_REPORT_BYTES: usize = 4 << 20;
 /// The characters of a check's output that other hosts get.
 const MAX_OUTPUT: usize = 200;
-const ANSWERS_KEPT: Duration = Duration::from_secs(2);
+const ANSWER_CACHE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -135,7 +135,7 @@ impl MemberQueries {
         self.member_state.certificate().is_none_or(|own| may_watch(&own.certificate))
     }
 
-    fn is_answered(&self, member: &MemberView) -> bool {
+    fn may_query(&self, member: &MemberView) -> bool {
         match member.authority.certificate() {
             Some(held) => member.standing == CertificateStatus::Full && may_watch(&held.certificate),
             None => self.member_state.certificate().is_none(),
@@ -160,7 +160,7 @@ impl MemberQueries {
             tokio::time::sleep(self.pacer.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
             let _ = self.director.changes.send(DirectorRequest::AskQuery(member.host, query.clone(), done)).await;
-            if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
+            if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
                 self.pacer.charge(member.host, bytes.len() / discount, Instant::now());
                 let text = DeflateDecoder::new(&bytes[..]).take((LARGE_JSON_BYTES + MAX_CHUNK_BYTES) as u64);
                 let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
@@ -230,7 +230,7 @@ impl MemberQueries {
         let member = view.members.iter().find(|member| member.name == host).ok_or("no member has this name")?;
 
         let mut known = cache.lock().await;
-        known.retain(|_, (asked, _)| asked.elapsed() < ANSWERS_KEPT);
+        known.retain(|_, (asked, _)| asked.elapsed() < ANSWER_CACHE_TIME);
         if let Some((_, answer)) = known.get(&member.host) {
             return answer.clone();
         }
@@ -243,7 +243,7 @@ impl MemberQueries {
     /// Answers a member's query, or refuses it.
     pub(crate) fn answer(self: &Arc<Self>, host: HostId, query: &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> {
         let refusal = |why: &str| deflated(&Err::<(), _>(why), Compression::none());
-        if !self.gossip_view.view.load().member(host).is_some_and(|member| self.is_answered(member)) {
+        if !self.gossip_view.view.load().member(host).is_some_and(|member| self.may_query(member)) {
             return Err(refusal("it does not let this host watch it"));
         }
         let query = serde_json::from_slice(query).map_err(|_| refusal("its release does not support this request"))?;

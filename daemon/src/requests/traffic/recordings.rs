@@ -9,7 +9,7 @@ use overlay_wire::gossip::body::FEATURE_CLOSED_PORTS;
 use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
 /// The hosts that are asked at once.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_HOSTS: usize = 32;
 /// The JSON of one part of this host's own recording, in bytes.
 const OWN_JSON_BYTES: usize = 2 << 20;
 
@@ -33,5 +33,5 @@ pub(crate) async fn ask(queries: &MemberQueries, own: &str, request: RecordingRe
         };
         RecordingAnswer { host, outcome }
     });
-    answers.buffered(AT_ONCE).collect().await
+    answers.buffered(MAX_CONCURRENT_HOSTS).collect().await
 }

@@ -14,7 +14,7 @@ use crate::requests::not_found;
 use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
 /// The hosts that are asked at once.
-const AT_ONCE: usize = 12;
+const MAX_CONCURRENT_HOSTS: usize = 12;
 /// No further host is asked once a round has this many bytes of lines or has taken this long. It then fits a frame of the control socket.
 const MAX_LINES_BYTES: usize = 96 << 10;
 const MAX_ROUND: Duration = Duration::from_secs(1);
@@ -81,8 +81,10 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
     };
     let (mut answered, bytes) = (HashMap::new(), AtomicUsize::new(0));
     let has_capacity = |_: &String| ready(bytes.load(Relaxed) < MAX_LINES_BYTES && began.elapsed() < MAX_ROUND);
-    let mut pages =
-        futures_util::stream::iter(names.clone()).take_while(has_capacity).map(ask).buffer_unordered(AT_ONCE);
+    let mut pages = futures_util::stream::iter(names.clone())
+        .take_while(has_capacity)
+        .map(ask)
+        .buffer_unordered(MAX_CONCURRENT_HOSTS);
     while let Some((host, page)) = pages.next().await {
         let gap = |why| FlowGap { host: host.clone(), why };
         let cursor = match page {

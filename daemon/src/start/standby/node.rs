@@ -16,7 +16,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
-use super::{StandbyHandler, authority_exists, clear_host, leaves_services, refuse_overlap};
+use super::{StandbyHandler, authority_exists, check_service_overlap, clear_host, refuse_overlap};
 use crate::membership::{
     EncodedBytes, SavedMemberEndpoints, SavedMembership, identity_or_new, is_refusal, issuer_state, join, leave,
 };
@@ -94,13 +94,13 @@ impl StandbyHandler {
         let issuer = issuer_state::restore(&lending.state)?;
         match self.node_status() {
             NodeMembershipStatus::Standby => {}
-            NodeMembershipStatus::Foreign(cluster) => return Err(issuer_state::foreign(&cluster)),
+            NodeMembershipStatus::Foreign(cluster) => return Err(issuer_state::non_node_refusal(&cluster)),
             NodeMembershipStatus::Node(member) => {
                 // Without a failure the daemon is about to start as a member.
                 let Some(failure) = member.failure else { return Ok(NodeMembershipResponse::Pending) };
                 let saved = self.store.saved_membership();
                 if saved.as_ref().is_some_and(|saved| knows_as_retired(saved, &issuer)) {
-                    return Err(issuer_state::retired());
+                    return Err(issuer_state::retired_key_refusal());
                 }
                 let own = saved.and_then(|saved| saved.certificate());
                 let is_current = own.is_some_and(|own| issuer_state::is_current(&issuer, &own, &lending.node));
@@ -135,7 +135,7 @@ impl StandbyHandler {
 
     async fn become_node(&self, text: &str, saved: SavedMembership, identity: &IdentityKey) -> Result<(), ApiError> {
         let next = "set `cidr` under [services] in the ConfigMap overlayd to an unused range, or to []";
-        leaves_services(&self.check_alone(text)?, &saved.pool, next)?;
+        check_service_overlap(&self.check_alone(text)?, &saved.pool, next)?;
         let next = "remove what an earlier network plugin has left on this node, such as the link cni0 and its routes, or \
                     restart the node; if flannel is in use, follow docs/guide/kubernetes-move.md; if the network is the \
                     node's own, the cluster needs other ranges";

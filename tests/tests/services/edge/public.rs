@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::edge::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
 use crate::edge::witness::Witness;
 
-/// The longest wait for a handover: `HANDOVER_DELAY` and `AFTER_NONE_IDLE` in `daemon/src/edge/links.rs`.
+/// The longest wait for a handover: `HANDOVER_DELAY` and `PAUSE_AFTER_NONE_IDLE` in `daemon/src/edge/links.rs`.
 const HANDOVER: Duration = Duration::from_secs(5 + 30);
 
 #[test]

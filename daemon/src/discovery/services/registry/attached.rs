@@ -110,7 +110,7 @@ impl ServiceRegistry {
 
     /// Removes instances whose endpoint is gone, and hides those whose container is absent. Returns whether there is a change to
     /// publish. It is saved later, since a restart repeats this step.
-    pub fn keep_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
+    pub fn retain_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
         let is_there =
             |it: &OwningEndpoint| attachments.get(&it.endpoint).is_some_and(|attachment| attachment.lease == it.lease);
         let is_over = |entry: &RegistryEntry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
@@ -201,8 +201,8 @@ mod tests {
         assert!(registry.drain_endpoint("a").unwrap() && !registry.drain_endpoint("c").unwrap());
         assert!(registry.instances()["a1"].draining && !registry.instances()["b1"].draining);
         let there = attachments(&[("a", 1), ("b", 3)]);
-        assert!(registry.keep_attached(&there), "b was attached anew");
-        assert!(!registry.keep_attached(&there));
+        assert!(registry.retain_attached(&there), "b was attached anew");
+        assert!(!registry.retain_attached(&there));
         assert_eq!(ids(&registry), ["a1", "own"]);
     }
 
@@ -218,28 +218,28 @@ mod tests {
         let published = |registry: &ServiceRegistry| registry.published().into_keys().collect::<Vec<_>>();
         let own = || Registration { checks: Vec::new(), ..instance("bank") };
         registry.register(own(), RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
-        registry.keep_attached(&at("bank", 1, "10.42.1.4"));
+        registry.retain_attached(&at("bank", 1, "10.42.1.4"));
         assert_eq!(published(&registry), ["bank"]);
-        assert!(registry.keep_attached(&BTreeMap::new()), "others are to hear of it");
+        assert!(registry.retain_attached(&BTreeMap::new()), "others are to hear of it");
         assert!(published(&registry).is_empty());
-        registry.keep_attached(&at("stranger", 2, "10.42.1.4"));
+        registry.retain_attached(&at("stranger", 2, "10.42.1.4"));
         assert!(published(&registry).is_empty());
         let orphaned = registry.orphaned();
         assert_eq!((orphaned[0].id.as_str(), orphaned[0].container.as_str()), ("bank", "bank"));
         // Also after a restart of the daemon.
         registry.flush();
         let again = self::registry(directory.path());
-        again.keep_attached(&at("stranger", 2, "10.42.1.4"));
+        again.retain_attached(&at("stranger", 2, "10.42.1.4"));
         assert!(published(&again).is_empty());
         // Its own container is back, at another address and at its own.
-        again.keep_attached(&at("bank", 3, "10.42.1.5"));
+        again.retain_attached(&at("bank", 3, "10.42.1.5"));
         assert!(published(&again).is_empty());
-        again.keep_attached(&at("bank", 4, "10.42.1.4"));
+        again.retain_attached(&at("bank", 4, "10.42.1.4"));
         assert_eq!((published(&again), again.orphaned().len()), (vec!["bank".to_owned()], 0));
         // Registering it again binds it to the other container.
-        again.keep_attached(&at("stranger", 5, "10.42.1.4"));
+        again.retain_attached(&at("stranger", 5, "10.42.1.4"));
         again.register(own(), RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
-        again.keep_attached(&at("stranger", 5, "10.42.1.4"));
+        again.retain_attached(&at("stranger", 5, "10.42.1.4"));
         assert_eq!(published(&again), ["bank"]);
     }
 
@@ -300,7 +300,7 @@ mod tests {
         registry.attach(&of(1), vec![instance("labelled")], RegistrationSource::Docker).unwrap();
         registry.attach(&of(1), Vec::new(), RegistrationSource::Docker).unwrap();
         assert_eq!(ids(&registry), ["own"]);
-        assert!(registry.keep_attached(&attachments(&[("a", 2)])));
+        assert!(registry.retain_attached(&attachments(&[("a", 2)])));
         assert!(ids(&registry).is_empty());
     }
 
@@ -347,7 +347,7 @@ mod tests {
         let more = CheckSpec { id: "more".into(), ..CheckSpec::new(CheckProbe::Tcp("10.42.1.4:81".parse().unwrap())) };
         registry.set_check(RegistryActor::Host, "one", more).unwrap();
         registry.remove_check(RegistryActor::Host, "service:other").unwrap();
-        assert!(registry.keep_attached(&BTreeMap::new()));
+        assert!(registry.retain_attached(&BTreeMap::new()));
         assert!(ids(&registry).is_empty(), "{:?}", ids(&registry));
     }
 
@@ -362,6 +362,6 @@ mod tests {
         drop(first);
         let again = registry(directory.path());
         assert_eq!(ids(&again), ["good"]);
-        assert!(again.keep_attached(&BTreeMap::new()) && ids(&again).is_empty());
+        assert!(again.retain_attached(&BTreeMap::new()) && ids(&again).is_empty());
     }
 }

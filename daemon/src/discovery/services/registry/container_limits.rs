@@ -9,7 +9,7 @@ use overlay_wire::service::{Registration, SpecError};
 
 use super::{
     HOST, OwningEndpoint, RegistrationSource, RegistryEntry, RegistryError, RegistryState, ServiceRegistry,
-    UnnamedChecks, insert, unknown, with_staying_checks,
+    UnnamedChecks, insert, unknown, with_retained_checks,
 };
 
 /// The most instances that a container registers: the host has room for 4,096 in all.
@@ -111,7 +111,7 @@ impl ServiceRegistry {
                 }
                 None => {}
             }
-            let whole = with_staying_checks(state, &registration, unnamed)?;
+            let whole = with_retained_checks(state, &registration, unnamed)?;
             insert(state, whole, RegistrationSource::Http, by)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 (entry.attachment, entry.home) = (Some(attachment), None);

@@ -19,7 +19,7 @@ use overlay_wire::service::{
 use super::super::listener::{ListenScope, of_family};
 use super::{
     HOST, RegistrationSource, RegistryActor, RegistryEntry, RegistryError, RegistryState, ServiceRegistry,
-    UnnamedChecks, insert, with_staying_checks,
+    UnnamedChecks, insert, with_retained_checks,
 };
 
 /// Why nobody can connect to an instance.
@@ -42,7 +42,7 @@ impl ServiceRegistry {
         let overlay = self.state.lock().addresses.clone();
         let found = ListenScope::find(&registration, &overlay);
         self.change(|state| {
-            let whole = with_staying_checks(state, &registration, unnamed)?;
+            let whole = with_retained_checks(state, &registration, unnamed)?;
             insert(state, whole, RegistrationSource::Http, RegistryActor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 entry.listener = Some(entry.listener.unwrap_or_default().after(found));
@@ -112,7 +112,7 @@ impl ServiceRegistry {
 
     /// Updates the host's addresses and prefixes. Instances and checks at a former host address move to the new one; other instances
     /// outside the prefixes are no longer published.
-    pub(crate) fn follow_host(&self, addresses: &[IpAddr], prefixes: &[Prefix]) {
+    pub(crate) fn update_host_addresses(&self, addresses: &[IpAddr], prefixes: &[Prefix]) {
         let mut state = self.state.lock();
         if state.addresses != addresses {
             let before = std::mem::replace(&mut state.addresses, addresses.to_vec());

@@ -60,7 +60,7 @@ impl ServiceRegistry {
         let (mut due, mut changes, mut ended, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut state = self.state.lock();
         for (instance, entry) in &mut state.entries {
-            if entry.outlast(now) {
+            if entry.expire_stop_signal(now) {
                 back.push(instance.clone());
             }
             for (id, check) in &mut entry.checks {

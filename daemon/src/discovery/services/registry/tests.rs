@@ -218,7 +218,7 @@ fn change_that_the_disk_refuses_brings_back_no_instance_that_ended_meanwhile() {
         })
     };
     let outcome = registry.change_with(change, |_, _| {
-        registry.keep_attached(&BTreeMap::new());
+        registry.retain_attached(&BTreeMap::new());
         Err(StateFileError::Io { path: FILE.into(), source: std::io::ErrorKind::StorageFull.into() })
     });
     assert!(matches!(outcome, Err(RegistryError::State(_))));
@@ -255,9 +255,9 @@ fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_chec
 #[test]
 fn instance_that_outgrows_its_room_by_a_move_is_still_acceptable_to_others() {
     let (registry, _place) = empty();
-    registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
+    registry.update_host_addresses(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
     by_host(&registry, RegistrationSource::Http, full(&[slow_check(OWN)]));
-    registry.follow_host(&[[10, 42, 100, 1].into()], &["10.42.100.0/24".parse().unwrap()]);
+    registry.update_host_addresses(&[[10, 42, 100, 1].into()], &["10.42.100.0/24".parse().unwrap()]);
     assert!(registry.instances()["full"].check().is_err(), "the control: it has grown");
     let published = &registry.published()["full"];
     assert_eq!((published.check(), published.health), (Ok(()), Health::Critical));
@@ -266,7 +266,7 @@ fn instance_that_outgrows_its_room_by_a_move_is_still_acceptable_to_others() {
 #[test]
 fn ports_are_served_only_for_reachable_instances_of_the_catalogue() {
     let (registry, _place) = empty();
-    registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
+    registry.update_host_addresses(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
     let older = registry.first_catalogue("h1", None);
     let meta = [("eureka.securePort".to_owned(), "8443".to_owned())].into();
     registry.register_on_host(Registration { meta, ..Registration::new("web", OWN, 0) }, UnnamedChecks::Go).unwrap();

@@ -115,18 +115,18 @@ impl DefinedNetworks {
     }
 
     /// Corrects this host's networks, and describes the failures.
-    pub(crate) async fn follow_store(&self) -> Vec<String> {
+    pub(crate) async fn reconcile(&self) -> Vec<String> {
         let _correcting = self.correcting.lock().await;
         let mut failures = Vec::new();
         for (name, own) in self.plumbing.own_networks().iter() {
-            if let Err(error) = self.correct(name, own.options.clone()).await {
+            if let Err(error) = self.reconcile_network(name, own.options.clone()).await {
                 failures.push(format!("network {name} does not follow its definition here yet: {}", error.why));
             }
         }
         failures
     }
 
-    async fn correct(&self, name: &str, own: NetworkOptions) -> Result<(), ApiError> {
+    async fn reconcile_network(&self, name: &str, own: NetworkOptions) -> Result<(), ApiError> {
         let Some(correction) = self.stored(name).correction(&own) else { return Ok(()) };
         let network = name.to_owned();
         if correction == NetworkCorrection::Leave
@@ -172,7 +172,7 @@ impl DefinitionArea for DefinedNetworks {
     }
 
     fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
-        Box::pin(async { Ok(self.follow_store().await) })
+        Box::pin(async { Ok(self.reconcile().await) })
     }
 
     fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {

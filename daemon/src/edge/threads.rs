@@ -1,5 +1,9 @@
-//! The thread that holds the elections on the links and answers ARP and neighbour discovery. It exists only while this host is a
-//! candidate for an address. A busy director does not delay it.
+//! Elects the host that announces each edge (public) address on its link. One thread finds each address's interface; the other
+//! runs the elections and answers ARP and neighbour discovery. They exist only while this host is a
+//! candidate for an address. A busy director does not delay them.
+//!
+//! The director's *orders* list the addresses that this host may announce. For each, `turn` is the host's rank among the candidates,
+//! and `is_surplus` asks it to hand the address over once it is idle. `reach` is the number of other members that it reaches.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,10 +25,10 @@ use tokio::sync::watch;
 use super::links::{self, AddressBalancer, AnnounceLink};
 
 /// The interval between scans of routes and interfaces.
-const SCAN_EVERY: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The addresses that a host announces: since when, and how many conflicts it has met.
-pub(crate) type EdgeTerms = BTreeMap<IpAddr, (Instant, u32)>;
+pub(crate) type AnnouncedAddresses = BTreeMap<IpAddr, (Instant, u32)>;
 
 /// The state shared by the driver and both threads.
 #[derive(Debug)]
@@ -71,21 +75,25 @@ impl ElectionThreads {
         host: HostId,
         mark: u32,
         outcomes: watch::Sender<ElectionOutcomes>,
-        inherited: EdgeTerms,
+        inherited: AnnouncedAddresses,
     ) -> io::Result<Self> {
-        let (wake, woken) = UnixDatagram::pair()?;
+        let (wake, wake_receiver) = UnixDatagram::pair()?;
         wake.set_nonblocking(true)?;
-        woken.set_nonblocking(true)?;
+        wake_receiver.set_nonblocking(true)?;
         let shared = Arc::new(ElectionShared { input: Mutex::default(), wake, announced: Mutex::default() });
         let (first, second) = (Arc::clone(&shared), Arc::clone(&shared));
-        let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan(&first, mark))?;
-        let mut neighbours = Self { shared, elections: None, scanner };
+        let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan_links(&first, mark))?;
+        let mut threads = Self { shared, elections: None, scanner };
         let announcer = EdgeAnnouncer::new(host, Instant::now());
-        let elections =
-            ElectionLoop { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new(), inherited: Some(inherited) };
-        let run = move || elections.run(&second, &woken, &outcomes);
-        neighbours.elections = Some(std::thread::Builder::new().name("edge".into()).spawn(run)?);
-        Ok(neighbours)
+        let elections = ElectionLoop {
+            announcer,
+            sockets: BTreeMap::new(),
+            base_outcomes: BTreeMap::new(),
+            inherited: Some(inherited),
+        };
+        let run = move || elections.run(&second, &wake_receiver, &outcomes);
+        threads.elections = Some(std::thread::Builder::new().name("edge".into()).spawn(run)?);
+        Ok(threads)
     }
 
     /// Whether both threads run.
@@ -103,7 +111,7 @@ impl ElectionThreads {
         self.shared.input.lock().has_successor = true;
     }
 
-    /// Replaces the orders.
+    /// Replaces the set of addresses for which this host is a candidate.
     pub(crate) fn order(&self, orders: ElectionOrders) {
         let (is_same, has_same_addresses) = {
             let known = &self.shared.input.lock().orders;
@@ -126,8 +134,8 @@ impl Drop for ElectionThreads {
     }
 }
 
-fn scan(shared: &ElectionShared, mark: u32) {
-    let mut spreader = AddressBalancer::default();
+fn scan_links(shared: &ElectionShared, mark: u32) {
+    let mut balancer = AddressBalancer::default();
     loop {
         let ElectionInput { orders, announce_links: before, is_stopping, .. } = shared.input.lock().clone();
         if is_stopping {
@@ -138,10 +146,10 @@ fn scan(shared: &ElectionShared, mark: u32) {
             shared.change(|input| input.announce_links = announce_links);
         }
         let surplus: Vec<IpAddr> = orders.addresses.iter().filter(|(_, it)| it.is_surplus).map(|(at, _)| *at).collect();
-        if let Some(address) = spreader.choose(&surplus, Instant::now()) {
+        if let Some(address) = balancer.choose(&surplus, Instant::now()) {
             shared.change(|input| input.hand_over = Some(address));
         }
-        std::thread::park_timeout(SCAN_EVERY);
+        std::thread::park_timeout(SCAN_INTERVAL);
     }
 }
 
@@ -149,17 +157,22 @@ struct ElectionLoop {
     announcer: EdgeAnnouncer,
     /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
-    /// The outcomes, apart from the roles in them.
-    fixed: ElectionOutcomes,
-    /// A predecessor's terms, until the first scan. Its outcomes stay active until then.
-    inherited: Option<EdgeTerms>,
+    /// Each address's outcome, before the announcer's current role is filled in.
+    base_outcomes: ElectionOutcomes,
+    /// The addresses that a predecessor announced, until the first scan. Its outcomes stay active until then.
+    inherited: Option<AnnouncedAddresses>,
 }
 
 impl ElectionLoop {
-    fn run(mut self, shared: &ElectionShared, woken: &UnixDatagram, outcomes: &watch::Sender<ElectionOutcomes>) {
+    fn run(
+        mut self,
+        shared: &ElectionShared,
+        wake_receiver: &UnixDatagram,
+        outcomes: &watch::Sender<ElectionOutcomes>,
+    ) {
         let mut roles = Vec::new();
         loop {
-            let is_woken = std::iter::from_fn(|| woken.recv(&mut [0]).ok()).count() > 0;
+            let is_woken = std::iter::from_fn(|| wake_receiver.recv(&mut [0]).ok()).count() > 0;
             if is_woken {
                 let input = {
                     let mut input = shared.input.lock();
@@ -185,18 +198,18 @@ impl ElectionLoop {
                 outcomes.send_if_modified(|known| std::mem::replace(known, next) != *known);
             }
             let left = self.announcer.poll_timeout().map(|due| due.saturating_duration_since(Instant::now()));
-            wait(self.sockets.values(), woken.as_raw_fd(), left.unwrap_or(Duration::MAX));
+            wait(self.sockets.values(), wake_receiver.as_raw_fd(), left.unwrap_or(Duration::MAX));
         }
     }
 
     fn apply(&mut self, input: &ElectionInput) {
         let (mut candidacies, mut listening) = (BTreeMap::new(), BTreeMap::<_, Vec<IpAddr>>::new());
-        self.fixed.clear();
+        self.base_outcomes.clear();
         for (address, order) in &input.orders.addresses {
             let outcome = match input.announce_links.get(address) {
                 None => continue,
-                Some(AnnounceLink::Own) => ElectionOutcome::Own,
-                Some(AnnounceLink::Nowhere(why)) => ElectionOutcome::Unfit(why.clone()),
+                Some(AnnounceLink::AlreadyConfigured) => ElectionOutcome::Own,
+                Some(AnnounceLink::Unavailable(why)) => ElectionOutcome::Unfit(why.clone()),
                 Some(AnnounceLink::Link(interface)) => {
                     let key = (interface.index, address.is_ipv4());
                     let opened = match self.sockets.entry(key) {
@@ -218,7 +231,7 @@ impl ElectionLoop {
                     }
                 }
             };
-            self.fixed.insert(*address, outcome);
+            self.base_outcomes.insert(*address, outcome);
         }
         let now = Instant::now();
         self.announcer.set_candidacies(&candidacies, input.orders.reach, now);
@@ -247,7 +260,7 @@ impl ElectionLoop {
     }
 
     fn outcomes(&self) -> ElectionOutcomes {
-        let mut outcomes = self.fixed.clone();
+        let mut outcomes = self.base_outcomes.clone();
         for (address, role) in self.announcer.standings() {
             if let Some(ElectionOutcome::OnLink(_, known)) = outcomes.get_mut(&address) {
                 *known = role;

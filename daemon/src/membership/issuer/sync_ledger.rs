@@ -1,4 +1,4 @@
-//! Keeps the ledger in step with what members hold, and reports where the two disagree.
+//! Keeps the issuer's ledger in step with the certificates that members hold, and reports where the two disagree.
 
 use overlay_control::ApiError;
 use overlay_control::ProblemCode;
@@ -13,31 +13,31 @@ use crate::membership::refusals::{refused, retired};
 
 impl IssuerTask {
     /// The cluster's state according to gossip, after the director has applied all earlier changes.
-    pub(super) async fn heard(&self) -> ClusterState {
+    pub(super) async fn cluster_state(&self) -> ClusterState {
         let (answer, answered) = oneshot::channel();
         self.send_to_director(MembershipChange::Hear(answer)).await;
         answered.await.unwrap_or_default()
     }
 
     /// Passes the cluster's current state to the issuer.
-    pub(super) async fn listen(&mut self) {
-        let heard = self.heard().await;
-        self.transfers.forget_delivered(&heard);
+    pub(super) async fn refresh_cluster_state(&mut self) {
+        let cluster_state = self.cluster_state().await;
+        self.transfers.forget_delivered(&cluster_state);
         if let Some(issuer) = &mut self.issuer {
-            issuer.hear(heard);
+            issuer.hear(cluster_state);
         }
     }
 
     /// Updates the ledger from the members' state, and publishes the records that they lack.
-    pub(super) async fn follow(&mut self) {
+    pub(super) async fn sync_ledger(&mut self) {
         if self.issuer.is_none() {
             return;
         }
-        self.listen().await;
+        self.refresh_cluster_state().await;
         self.yield_to_successor().await;
         let outcome = self.catch_up().await;
         self.publish_certificates().await;
-        self.lags = outcome.is_err();
+        self.needs_sync = outcome.is_err();
         if let Err(error) = outcome {
             tracing::debug!(cause = error.why, "the ledger could not follow the members");
         }
@@ -52,7 +52,7 @@ impl IssuerTask {
         }
         if !records.is_empty() {
             self.send_to_director(MembershipChange::PublishAuthority(records)).await;
-            self.listen().await;
+            self.refresh_cluster_state().await;
         }
         let Some(pending) = self.issuer()?.catch_up() else { return self.publish_ledger().await };
         let noticed = self.commit(pending).await?;
