@@ -57,7 +57,7 @@ pub(crate) async fn run(settings: EnvSettings) -> Result<(), ApiError> {
     let joining = join::run(settings.clone(), watcher.clone(), DaemonClient::new(&settings.socket));
     let metrics = || {
         let problems = state.problems.all().len() as u64;
-        state.rollout.is_active().then(|| ProgramMetrics { problems, ..api::metrics() })
+        state.rollout.should_report().then(|| ProgramMetrics { problems, ..api::metrics() })
     };
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));

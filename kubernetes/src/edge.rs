@@ -19,7 +19,7 @@ use crate::api::parse_cidr;
 use crate::problems::printable;
 use crate::tables::ObjectDiagnostic;
 use crate::tables::limits::MAX_POOLS;
-use crate::tables::reduce::QUOTED_BYTES;
+use crate::tables::reduce::MAX_QUOTED_BYTES;
 
 /// The API group and version of both kinds.
 pub(crate) const API_VERSION: &str = "overlay.internal/v1";
@@ -140,7 +140,7 @@ fn ranges(spec: &Value, field: &str) -> Result<Vec<Prefix>, String> {
 }
 
 fn malformed(field: &str, text: &str, expected: &str) -> String {
-    format!("{:?} in spec.{field} is not {expected}", printable(text, QUOTED_BYTES))
+    format!("{:?} in spec.{field} is not {expected}", printable(text, MAX_QUOTED_BYTES))
 }
 
 /// Reads a label selector; `None` if there is none.

@@ -92,7 +92,7 @@ pub(crate) async fn run(common: EnvSettings, stop: impl Future<Output = ()>) -> 
 
     let mut state =
         ControllerState { role: ControllerRole::new(pod.name.clone(), pod.replicas), ..ControllerState::default() };
-    state.cache.fallback = identity.fallback.clone();
+    state.cache.fallback_certificate = identity.fallback.clone();
     let controller = GatewayController::new(settings, state);
 
     let _ = std::fs::remove_file(&common.socket);
@@ -185,14 +185,14 @@ async fn bind(port: u16) -> std::io::Result<TcpListener> {
 /// Translates after every change. Changes that come meanwhile are taken together.
 async fn translate_on_change(controller: &GatewayController) -> Infallible {
     loop {
-        controller.is_stale.notified().await;
+        controller.wake_translator.notified().await;
         let began = Instant::now();
         controller.state.borrow_mut().refresh(&controller.settings);
         controller.handle_translation(began.elapsed());
 
-        controller.has_updates.send_replace(());
-        controller.has_names.notify_one();
-        controller.may_write.notify_one();
+        controller.wake_sessions.send_replace(());
+        controller.wake_resolver.notify_one();
+        controller.wake_writer.notify_one();
 
         // The other tasks get at least half of the time.
         sleep(began.elapsed()).await;
@@ -204,8 +204,8 @@ async fn resolve_names(controller: &GatewayController) -> Infallible {
     let mut last = Instant::now();
     let mut failing = BTreeSet::new();
     loop {
-        let _ = timeout(LOOK_UP_EVERY, controller.has_names.notified()).await;
-        let names = controller.state.borrow().names();
+        let _ = timeout(LOOK_UP_EVERY, controller.wake_resolver.notified()).await;
+        let names = controller.state.borrow().backend_names();
         if last.elapsed() < LOOK_UP_EVERY && controller.state.borrow().resolved.keys().eq(&names) {
             continue;
         }

@@ -1,5 +1,8 @@
 //! `overlay-kubernetes issuer`: keeps the issuer's state in a Secret, lends it to the overlayd of its node, admits nodes,
 //! removes the deleted ones, chooses the gateways, gives load balancers their addresses, and marks Nodes whose network is down.
+//!
+//! The daemon acts as the issuer for as long as the *loan* lasts, and hands every change of the state back to be saved in the Secret.
+//! Gateways here are the nodes that translate Services for members outside the cluster, not those of the Gateway API.
 
 mod availability;
 mod balancers;
@@ -38,9 +41,9 @@ const GRACE: Duration = Duration::from_secs(15);
 /// How often the Secret is checked for changes by others.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// How many steps lending may take before it starts again with the Secret.
-const LENDING_STEPS: usize = 50;
+const MAX_LENDING_STEPS: usize = 50;
 /// The number of other nodes passed to the daemon as seeds.
-const SEEDS: usize = 64;
+const MAX_SEEDS: usize = 64;
 
 /// Runs the issuer until the program is stopped.
 ///
@@ -140,8 +143,11 @@ async fn create_cluster(
     secret: &mut IssuerSecret,
 ) -> Result<SecretText, ApiError> {
     let (pod_ranges, outside_pool) = initial_ranges::ranges(cluster).await?;
-    let message =
-        format!("Created the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
+    let message = format!(
+        "Created the overlay: pods in {}, outside members in {}",
+        format_ranges(&pod_ranges),
+        format_ranges(&outside_pool)
+    );
     let NodeMembershipResponse::Save { state, .. } =
         call_daemon(daemon, NodeMembershipRequest::Found { pod_ranges, outside_pool }).await?
     else {
@@ -152,7 +158,7 @@ async fn create_cluster(
     Ok(state)
 }
 
-fn list(ranges: &[overlay_wire::Prefix]) -> String {
+fn format_ranges(ranges: &[overlay_wire::Prefix]) -> String {
     ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
 }
 
@@ -174,11 +180,14 @@ async fn lend(
     *cluster.pod_ranges.lock() = ranges;
     let mut others: Vec<_> = nodes.values().collect();
     others.sort_by_key(|node| (!node.is_ready, node.created));
-    let seeds =
-        others.iter().take(SEEDS).map(|node| (node.certificate_info.name.clone(), node.addresses.clone())).collect();
+    let seeds = others
+        .iter()
+        .take(MAX_SEEDS)
+        .map(|node| (node.certificate_info.name.clone(), node.addresses.clone()))
+        .collect();
     let session = OsRng.next_u64();
     let mut lending = IssuerStateLoan { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
-    for _ in 0..LENDING_STEPS {
+    for _ in 0..MAX_LENDING_STEPS {
         match call_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {
             NodeMembershipResponse::Lent => return Ok(session),
             NodeMembershipResponse::Save { state, .. } => {

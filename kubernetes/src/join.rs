@@ -1,6 +1,6 @@
 //! A node's side of admission: joins the overlay, and joins again when its membership is no longer that of its Node.
 //!
-//! What the node sees in the API only makes it ask the issuer. It gives up a membership only with an invitation in hand,
+//! A change that the node sees in the API only makes it ask the issuer. It gives up a membership only with an invitation in hand,
 //! so neither a stale watch nor an outage can take it off the network.
 
 use std::convert::Infallible;

@@ -29,7 +29,7 @@ pub(super) async fn run(daemon: DaemonClient, events: EventRecorder, state: &Age
     let mut of_daemon = Vec::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if !state.rollout.is_active() {
+        if !state.rollout.should_report() {
             continue;
         }
         let underlay_problem = state.store.lock().bad_underlay().map(bad_underlay);
@@ -38,7 +38,7 @@ pub(super) async fn run(daemon: DaemonClient, events: EventRecorder, state: &Age
         if let Ok(status) = daemon.call(call::Status).await {
             of_daemon = problems_of(*status);
         }
-        let speaks_for_cluster = state.speaks_for_cluster();
+        let speaks_for_cluster = state.writes_cluster_events();
         let of_agent = state.problems.all().into_iter().map(|problem| (None, problem));
         let current = of_agent.chain(of_daemon.iter().cloned()).filter(|(_, problem)| {
             match ProblemCode::from_name(&problem.code) {

@@ -25,7 +25,7 @@ pub(super) async fn run(events: EventRecorder, state: &AgentState) -> Infallible
             state.problems.set("objects", findings.summary());
             next_events = Instant::now();
         }
-        if Instant::now() < next_events || !state.speaks_for_cluster() {
+        if Instant::now() < next_events || !state.writes_cluster_events() {
             continue;
         }
         next_events = Instant::now() + EVENT_INTERVAL;

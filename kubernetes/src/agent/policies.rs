@@ -44,7 +44,7 @@ pub(super) async fn run(watcher: &ApiWatcher, state: &AgentState) -> Infallible 
     let follower = |action, source| watcher.watch_loop(action).restarted_by(restarts.of(source));
     let others = async {
         // Lists that begin after this one show every policy that is older than a pod in it.
-        state.until_policies(PolicyStore::has_pods).await;
+        state.wait_for_policies(PolicyStore::has_pods).await;
         let namespaces = follower("watch Namespaces", PodDependency::Namespaces);
         let policies = follower("watch NetworkPolicies", PodDependency::NetworkPolicies);
         let cluster_policies = follower("watch ClusterNetworkPolicies", PodDependency::ClusterPolicies);
@@ -104,10 +104,10 @@ async fn follow_ours<T: ReduceForPolicies + 'static>(
 async fn follow_nodes(watcher: &ApiWatcher, state: &AgentState) -> Infallible {
     const ACTION: &str = "watch all Nodes";
     loop {
-        state.until_policies(PolicyStore::selects_nodes).await;
+        state.wait_for_policies(PolicyStore::selects_nodes).await;
         tokio::select! {
             never = watcher.watch_loop(ACTION).run(sources::nodes(), into_store(state, PolicyStore::update_nodes)) => match never {},
-            () = state.until_policies(|store| !store.selects_nodes()) => {}
+            () = state.wait_for_policies(|store| !store.selects_nodes()) => {}
         }
         state.change_policies(PolicyStore::forget_nodes);
         state.problems.set(ACTION, Vec::new());

@@ -1,25 +1,25 @@
-//! Which pod is active. During a rollout a node has two pods, and each agent supplies only the overlayd of its own.
+//! Tracks which pod is active. During a rollout a node has two pods, and each agent supplies only the overlayd of its own.
 
 use overlay_control::api::KubernetesStatus;
 use overlay_control::{ApiError, Code};
 use parking_lot::Mutex;
 
-/// Where this pod stands.
+/// This pod's stage in a rollout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum RolloutStage {
     /// Another pod's overlayd has the node, or none has answered yet.
     Waiting,
     /// The other pod's overlayd cannot hand over, so that pod has to end first.
-    BesideOlder,
+    AwaitingOldPodExit,
     /// This pod's overlayd has the node, but could still lose it.
     OnProbation,
     #[default]
-    InCharge,
+    Active,
     /// This pod's overlayd has handed over.
     HandedOver,
 }
 
-/// This pod's part in a rollout. Without an id it is always in charge, as in a manifest that does not surge.
+/// This pod's part in a rollout. Without an id it is always active, as in a manifest that does not surge.
 #[derive(Debug, Default)]
 pub(super) struct PodRollout {
     pod: Option<String>,
@@ -28,22 +28,22 @@ pub(super) struct PodRollout {
 
 impl PodRollout {
     pub(super) fn of(pod: Option<String>) -> Self {
-        Self { stage: Mutex::new(if pod.is_some() { RolloutStage::Waiting } else { RolloutStage::InCharge }), pod }
+        Self { stage: Mutex::new(if pod.is_some() { RolloutStage::Waiting } else { RolloutStage::Active }), pod }
     }
 
     /// Takes note of whose overlayd has answered.
     pub(super) fn handle_status(&self, answer: &Result<KubernetesStatus, ApiError>) {
         let Some(own) = &self.pod else { return };
         let mut stage = self.stage.lock();
-        let has_been_in_charge = matches!(*stage, RolloutStage::InCharge | RolloutStage::HandedOver);
+        let has_been_active = matches!(*stage, RolloutStage::Active | RolloutStage::HandedOver);
         *stage = match answer.as_ref().map(|status| status.pod.as_ref()) {
-            Ok(Some(pod)) if pod == own && has_been_in_charge => RolloutStage::InCharge,
+            Ok(Some(pod)) if pod == own && has_been_active => RolloutStage::Active,
             Ok(Some(pod)) if pod == own => RolloutStage::OnProbation,
-            Ok(_) if has_been_in_charge => RolloutStage::HandedOver,
+            Ok(_) if has_been_active => RolloutStage::HandedOver,
             Ok(Some(_)) => RolloutStage::Waiting,
-            Ok(None) => RolloutStage::BesideOlder,
+            Ok(None) => RolloutStage::AwaitingOldPodExit,
             // A daemon in standby does not say whose it is, and needs the reports that explain why it has not joined.
-            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => RolloutStage::OnProbation,
+            Err(error) if error.code == Code::NotMember.name() && !has_been_active => RolloutStage::OnProbation,
             Err(_) => *stage,
         };
     }
@@ -54,18 +54,18 @@ impl PodRollout {
 
     /// Takes note that no other daemon can take the node back.
     pub(super) fn end_probation(&self) {
-        *self.stage.lock() = RolloutStage::InCharge;
+        *self.stage.lock() = RolloutStage::Active;
     }
 
     /// Whether this agent sends tables, reports and events.
-    pub(super) fn is_active(&self) -> bool {
-        matches!(*self.stage.lock(), RolloutStage::OnProbation | RolloutStage::InCharge)
+    pub(super) fn should_report(&self) -> bool {
+        matches!(*self.stage.lock(), RolloutStage::OnProbation | RolloutStage::Active)
     }
 
     /// Whether the node's other pod may end, which it does once this one is ready.
     pub(super) fn readiness(&self) -> Result<(), ApiError> {
         let why = match *self.stage.lock() {
-            RolloutStage::BesideOlder | RolloutStage::InCharge | RolloutStage::HandedOver => return Ok(()),
+            RolloutStage::AwaitingOldPodExit | RolloutStage::Active | RolloutStage::HandedOver => return Ok(()),
             RolloutStage::Waiting => "the overlayd in the node's other pod still carries the traffic",
             RolloutStage::OnProbation => "the overlayd in the node's other pod monitors it for ten seconds",
         };
@@ -81,7 +81,7 @@ mod tests {
     /// Whether the agent supplies, and whether it is ready, after an answer from the daemon of this pod.
     fn after(rollout: &PodRollout, pod: Option<&str>) -> (bool, bool) {
         rollout.handle_status(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
-        (rollout.is_active(), rollout.readiness().is_ok())
+        (rollout.should_report(), rollout.readiness().is_ok())
     }
 
     #[test]

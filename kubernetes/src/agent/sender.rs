@@ -81,7 +81,7 @@ impl TableSender<'_> {
             rollout.end_probation();
         }
         match &answer {
-            _ if !rollout.is_active() => (self.position, self.reported) = (None, None),
+            _ if !rollout.should_report() => (self.position, self.reported) = (None, None),
             Ok(status) if self.position.is_some() && status.position != self.position => {
                 tracing::info!("overlayd has restarted or lost its tables");
                 (self.position, self.reported) = (None, None);
@@ -99,7 +99,7 @@ impl TableSender<'_> {
         let problem = failure.map(|error| problem(NO_ANSWER, error));
         self.state.problems.set(DAEMON_SOURCE, Vec::from_iter(problem));
         self.next_check =
-            Instant::now() + if answer.is_ok() && rollout.is_active() { CHECK_INTERVAL } else { WAIT_INTERVAL };
+            Instant::now() + if answer.is_ok() && rollout.should_report() { CHECK_INTERVAL } else { WAIT_INTERVAL };
         self.state.daemon.send_replace(Some(answer));
     }
 
@@ -107,7 +107,7 @@ impl TableSender<'_> {
         let problems = self.state.problems.all_except(DAEMON_SOURCE);
         let kube_proxy = *self.state.kube_proxy.lock();
         match &self.reported {
-            _ if !self.state.rollout.is_active() => self.daemon.call(call::kubernetes::Status).await,
+            _ if !self.state.rollout.should_report() => self.daemon.call(call::kubernetes::Status).await,
             Some((reported, mode, at))
                 if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
             {
@@ -139,7 +139,7 @@ impl TableSender<'_> {
         // Changes would pile up while the daemon is down, and the whole tables include them.
         self.state.store.lock().forget_changes();
         self.state.take_policies(PolicyStore::forget_changes);
-        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.rollout.is_active();
+        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.rollout.should_report();
         if !is_there || Instant::now() < self.next_attempt {
             return Ok(());
         }

@@ -60,16 +60,16 @@ impl AgentState {
     }
 
     /// Waits until the policy store meets a condition.
-    pub(super) async fn until_policies(&self, condition: impl FnMut(&PolicyStore) -> bool) {
+    pub(super) async fn wait_for_policies(&self, condition: impl FnMut(&PolicyStore) -> bool) {
         // It fails only without a sender, and `self` has that.
         let _ = self.policies.subscribe().wait_for(condition).await;
     }
 
     /// Whether this node writes the events about what all nodes see alike. The gateways do, since there are at most three and
     /// they are replaced when they fail. Every node does in a cluster without any.
-    pub(super) fn speaks_for_cluster(&self) -> bool {
+    pub(super) fn writes_cluster_events(&self) -> bool {
         match &*self.daemon.borrow() {
-            Some(Ok(status)) if self.rollout.is_active() => {
+            Some(Ok(status)) if self.rollout.should_report() => {
                 status.gateways.is_empty() || status.gateways.contains(&self.node_name)
             }
             _ => false,

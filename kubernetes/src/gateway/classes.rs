@@ -48,8 +48,8 @@ impl<'a> IngressClasses<'a> {
     pub(super) fn served_with(self, name: &'a str) -> BTreeSet<&'a str> {
         let mut names = BTreeSet::from([name]);
         if name == SHARED_CLASS {
-            let guests = self.objects.ingress_classes.iter().filter(|class| self.is_guest(class));
-            names.extend(guests.map(|class| class.key().name.as_str()));
+            let sharing_classes = self.objects.ingress_classes.iter().filter(|class| self.uses_shared_proxies(class));
+            names.extend(sharing_classes.map(|class| class.key().name.as_str()));
         }
         names
     }
@@ -74,12 +74,12 @@ impl<'a> IngressClasses<'a> {
     }
 
     /// The class to whose proxies an object belongs, if the values no longer have that class.
-    pub(super) fn removed_owner(self, object: &KubeMetadata) -> Option<&str> {
+    pub(super) fn removed_class_of(self, object: &KubeMetadata) -> Option<&str> {
         let name = object.annotation(CLASS_ANNOTATION).filter(|_| object.is_of_proxies())?;
         (self.settings.proxies_of(name) == object.key && !self.with_proxies().contains(name)).then_some(name)
     }
 
-    /// Whether a removed class keeps its Service: a forgotten value must not cost the address, nor make the class a guest.
+    /// Whether a removed class keeps its Service: a forgotten value must not cost the address, nor let the class use the shared proxies.
     pub(super) fn keeps_service(self, name: &str) -> bool {
         self.object(name).is_some_and(|class| class.spec.controller == SHARED_CONTROLLER)
             || self.objects.ingresses.iter().any(|ingress| ingress.view().class() == Some(name))
@@ -92,7 +92,7 @@ impl<'a> IngressClasses<'a> {
         }
 
         for service in self.objects.services.in_namespace(&self.settings.namespace) {
-            if let Some(name) = self.removed_owner(&service.meta).filter(|name| self.keeps_service(name)) {
+            if let Some(name) = self.removed_class_of(&service.meta).filter(|name| self.keeps_service(name)) {
                 let message = format!(
                     "the class {name} has left the chart's value gateway.classes, so its Ingresses are not served; \
                      add it again, or delete them and the IngressClass to release its address"
@@ -108,7 +108,7 @@ impl<'a> IngressClasses<'a> {
         let is_in_values = self.settings.classes.contains_key(name);
         match class.spec.controller.as_str() {
             _ if name == SHARED_CLASS => None,
-            _ if self.is_guest(class) => Some(format!(
+            _ if self.uses_shared_proxies(class) => Some(format!(
                 "the class {name} shares the address of the class {SHARED_CLASS}, so it keeps no Ingress private; \
                  add it to the chart's value gateway.classes to give it an address of its own"
             )),
@@ -129,12 +129,12 @@ impl<'a> IngressClasses<'a> {
     }
 
     /// Whether it is a hand-made class that the shared proxies serve. A Service shows that other values have parted it from them.
-    fn is_guest(self, class: &IngressClass) -> bool {
+    fn uses_shared_proxies(self, class: &IngressClass) -> bool {
         let name = &class.key().name;
         let service = self.objects.services.get(&self.settings.proxies_of(name));
         class.spec.controller == SHARED_CONTROLLER
             && !self.with_proxies().contains(name.as_str())
-            && service.is_none_or(|service| self.removed_owner(&service.meta).is_none())
+            && service.is_none_or(|service| self.removed_class_of(&service.meta).is_none())
     }
 
     fn object(self, name: &str) -> Option<&'a IngressClass> {

@@ -88,7 +88,7 @@ async fn ask_feeder(peers: &ControllerPeers, frame: &RequestFrame) -> Option<Val
             Feeder::Here => return None,
             Feeder::Peer(address) => tokio::select! {
                 reply = ask_peer(peers, address, frame) => if reply.is_ok() { return reply.ok() },
-                () = peers.controller.feeder_is_no_longer(feeder) => {}
+                () = peers.controller.wait_for_feeder_change(feeder) => {}
             },
             Feeder::Nobody => {}
         }
@@ -132,18 +132,18 @@ async fn respond(controller: &GatewayController, request: Request) -> Result<Res
         }
         Request::Site(SiteRequest::Figures) => {
             let mut state = controller.state.borrow_mut();
-            state.counted_until = Some(Instant::now() + COUNTED);
-            controller.has_updates.send_replace(());
+            state.report_metrics_until = Some(Instant::now() + COUNTED);
+            controller.wake_sessions.send_replace(());
             Ok(Response::SiteFigures(state.requests.figures.values().cloned().collect()))
         }
         Request::Site(SiteRequest::Tap { from }) => {
             let tap = || controller.state.borrow_mut().requests.tap(from, Instant::now());
             let tapped = tap();
             if from != Some(tapped.next) {
-                controller.has_updates.send_replace(());
+                controller.wake_sessions.send_replace(());
                 return Ok(Response::Tapped(tapped));
             }
-            let _ = timeout(TAP, controller.has_lines.notified()).await;
+            let _ = timeout(TAP, controller.wake_tap.notified()).await;
             Ok(Response::Tapped(tap()))
         }
         _ => Err(ApiError::new(

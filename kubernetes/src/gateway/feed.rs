@@ -125,7 +125,7 @@ impl ProxyFeed {
         account: &ProxyAccount,
         id: u64,
     ) -> io::Result<FeedRefusal> {
-        let mut has_updates = self.controller.has_updates.subscribe();
+        let mut has_updates = self.controller.wake_sessions.subscribe();
         let mut active = None;
         let mut last_exchange = Instant::now();
         loop {
@@ -168,14 +168,14 @@ impl ProxyFeed {
         state.sessions.entry(account.key.clone()).or_default().entry(id).or_default();
 
         state.requests.handle_timeout(Instant::now());
-        if state.counted_until.take_if(|until| *until < Instant::now()).is_some() {
+        if state.report_metrics_until.take_if(|until| *until < Instant::now()).is_some() {
             state.requests.figures.clear();
         }
 
         let update = GatewayUpdate {
             settings: active.is_none().then(|| self.controller.settings.proxy_text(&account.key)),
             is_tapped: state.requests.is_tapped(),
-            is_counted: state.counted_until.is_some(),
+            is_counted: state.report_metrics_until.is_some(),
             max_silence_ms: state.role.silence.limit(Instant::now()).as_millis().try_into().ok(),
             ..difference(active, &snapshot)
         };
@@ -184,11 +184,11 @@ impl ProxyFeed {
 
     fn handle_report(&self, proxies: &ObjectKey, id: u64, report: GatewayProxyReport) {
         let mut state = self.controller.state.borrow_mut();
-        if state.counted_until.is_some() {
+        if state.report_metrics_until.is_some() {
             state.requests.add_figures(&report.figures);
         }
         if !report.lines.is_empty() {
-            self.controller.has_lines.notify_waiters();
+            self.controller.wake_tap.notify_waiters();
         }
         state.requests.add_lines(report.lines, report.lost_lines);
         state.failures.insert(id, UpstreamFailure::bounded(&report.failures));

@@ -157,7 +157,7 @@ pub(super) async fn follow_unelected(controller: &GatewayController, watcher: &A
         }
 
         if is_complete {
-            controller.change_role(|role| role.unelected = Some(pods.clone()));
+            controller.change_role(|role| role.pods_without_election = Some(pods.clone()));
         }
     };
     watcher.watch_loop("watch the controllers' pods").run(collection, handle).await

@@ -101,7 +101,7 @@ impl ControllerPeers {
         loop {
             if let LeaseHolder::Peer(leader) = self.lease_holder() {
                 let ended = self.report_to(leader).await;
-                let was_linked = self.controller.change_role(|role| role.directed.take().is_some());
+                let was_linked = self.controller.change_role(|role| role.named_feeder.take().is_some());
                 if let Err(error) = ended
                     && (was_linked || last_missed != Some(leader))
                 {
@@ -145,7 +145,7 @@ impl ControllerPeers {
     /// may last while the two have different values.
     fn correction(&self, report: &StandbyReport, last_compared: &mut Option<[u64; 2]>) -> Option<HostnameOwners> {
         let state = self.controller.state.borrow();
-        if state.stale >= Staleness::Routes || !state.role.progress.is_level_with(&report.progress) {
+        if state.stale >= Staleness::Routes || !state.role.progress.is_in_sync_with(&report.progress) {
             return None;
         }
 
@@ -171,7 +171,7 @@ impl ControllerPeers {
             controller.handle_translation(translation_time);
 
             let feeder = if feeder == self.address { Feeder::Here } else { Feeder::Peer(feeder) };
-            controller.change_role(|role| role.directed = Some(feeder));
+            controller.change_role(|role| role.named_feeder = Some(feeder));
             if let Some(holders) = holders {
                 controller.change(|state| {
                     holders.restore(&mut state.cache);

@@ -135,7 +135,7 @@ impl FeedListener {
 
         let ended = tokio::select! {
             biased;
-            () = controller.feeder_is_no_longer(feeder) => Ok(()),
+            () = controller.wait_for_feeder_change(feeder) => Ok(()),
             () = self.leader_missing_too_long() => Ok(()),
             ended = session => ended,
         };
@@ -147,7 +147,7 @@ impl FeedListener {
     async fn leader_missing_too_long(&self) {
         loop {
             sleep(MAX_FEED_WITHOUT_LEADER).await;
-            if self.feed.controller.state.borrow().role.misses_leader() {
+            if self.feed.controller.state.borrow().role.is_leader_unreachable() {
                 return;
             }
         }

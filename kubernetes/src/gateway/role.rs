@@ -1,4 +1,5 @@
-//! This controller's role: whether it writes, and who feeds the proxies. It does no input or output.
+//! This controller's role: whether it writes to the API server, and which controller is the *feeder*, the one that sends the proxies
+//! their routes and keys. It does no input or output.
 //!
 //! Writing follows the Lease, which changes hands slowly and safely. Feeding cannot wait for that, and two feeders do no harm, so it
 //! follows the link between the controllers. `docs/adr/0042-two-gateway-controllers.md` has the reasons.
@@ -37,12 +38,12 @@ pub(super) struct ControllerRole {
     pub(super) progress: WatchProgress,
     pub(super) silence: SilenceLimit,
     /// The feeder that the leader has named, for as long as the leader answers.
-    pub(super) directed: Option<Feeder>,
+    pub(super) named_feeder: Option<Feeder>,
     /// The pods of controllers that know no Lease, each with the time at which its deletion was seen. `None` until they are listed.
-    pub(super) unelected: Option<BTreeMap<String, Option<Instant>>>,
+    pub(super) pods_without_election: Option<BTreeMap<String, Option<Instant>>>,
     /// The number of controllers that the chart asks for.
     replicas: u32,
-    api_heard: Option<Instant>,
+    last_api_response: Option<Instant>,
     /// The standbys that report to this controller, by their connection.
     standbys: BTreeMap<u64, StandbyController>,
     /// The standby that feeds while this controller abstains, because the link ends with the Lease.
@@ -86,7 +87,7 @@ impl ControllerRole {
     }
 
     pub(super) fn handle_api_response(&mut self, now: Instant) {
-        self.api_heard = Some(now);
+        self.last_api_response = Some(now);
     }
 
     /// `tolerance` is the time for which one controller may lack a change that the other has.
@@ -116,7 +117,7 @@ impl ControllerRole {
     }
 
     pub(super) fn feeder(&self, now: Instant) -> Feeder {
-        match (self.election.holder(), self.directed) {
+        match (self.election.holder(), self.named_feeder) {
             (LeaseHolder::Peer(_), Some(feeder)) => feeder,
             _ if self.election.abstains(now) => self.successor.map_or(Feeder::Here, Feeder::Peer),
             (LeaseHolder::Here, _) if !self.standbys.is_empty() => {
@@ -129,12 +130,12 @@ impl ControllerRole {
     }
 
     /// Whether another controller holds the Lease, and does not answer this one.
-    pub(super) fn misses_leader(&self) -> bool {
-        matches!(self.election.holder(), LeaseHolder::Peer(_)) && self.directed.is_none()
+    pub(super) fn is_leader_unreachable(&self) -> bool {
+        matches!(self.election.holder(), LeaseHolder::Peer(_)) && self.named_feeder.is_none()
     }
 
     /// Whether a standby may feed proxies of which the leader hears nothing.
-    pub(super) fn misses_standby(&self) -> bool {
+    pub(super) fn is_standby_missing(&self) -> bool {
         let relays_all =
             |standby: &&StandbyController| standby.last_report >= standby.first_report + PROXIES_MOVE_WITHIN;
         self.standbys.values().filter(relays_all).count() + 1 < self.replicas as usize
@@ -143,11 +144,11 @@ impl ControllerRole {
     /// A leader that does not feed has stale objects, and hears no proxy's acknowledgement.
     pub(super) fn may_write(&self, now: Instant) -> bool {
         let has_ended = |deleted: &Option<Instant>| deleted.is_some_and(|deleted| now >= deleted + POD_ENDS_WITHIN);
-        let is_only_writer = self.unelected.as_ref().is_some_and(|pods| pods.values().all(has_ended));
+        let is_only_writer = self.pods_without_election.as_ref().is_some_and(|pods| pods.values().all(has_ended));
         is_only_writer && self.election.is_leader(now) && self.feeder(now) == Feeder::Here
     }
 
     fn is_cut_off(&self, now: Instant) -> bool {
-        self.api_heard.is_some_and(|heard| now >= heard + MAX_API_SILENCE)
+        self.last_api_response.is_some_and(|heard| now >= heard + MAX_API_SILENCE)
     }
 }

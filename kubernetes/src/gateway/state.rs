@@ -26,15 +26,15 @@ pub(super) struct GatewayController {
     pub(super) settings: GatewaySettings,
     pub(super) state: RefCell<ControllerState>,
     /// Wakes the task that translates.
-    pub(super) is_stale: Notify,
+    pub(super) wake_translator: Notify,
     /// Wakes the task that writes to the API server.
-    pub(super) may_write: Notify,
+    pub(super) wake_writer: Notify,
     /// Wakes the task that looks names up.
-    pub(super) has_names: Notify,
+    pub(super) wake_resolver: Notify,
     /// Wakes the sessions of the proxies.
-    pub(super) has_updates: watch::Sender<()>,
-    /// Wakes a tap.
-    pub(super) has_lines: Notify,
+    pub(super) wake_sessions: watch::Sender<()>,
+    /// Wakes an `overlayctl tap` that waits for requests.
+    pub(super) wake_tap: Notify,
     feeder: watch::Sender<Feeder>,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct ControllerState {
     pub(super) write_errors: BTreeMap<ObjectId, String>,
     pub(super) requests: RequestLog,
     /// The time until which proxies report their metrics.
-    pub(super) counted_until: Option<Instant>,
+    pub(super) report_metrics_until: Option<Instant>,
 }
 
 pub(super) struct TranslatedVersion {
@@ -90,11 +90,11 @@ impl GatewayController {
         Rc::new(Self {
             settings,
             state: RefCell::new(state),
-            is_stale: Notify::new(),
-            may_write: Notify::new(),
-            has_names: Notify::new(),
-            has_updates: watch::Sender::default(),
-            has_lines: Notify::new(),
+            wake_translator: Notify::new(),
+            wake_writer: Notify::new(),
+            wake_resolver: Notify::new(),
+            wake_sessions: watch::Sender::default(),
+            wake_tap: Notify::new(),
             feeder: watch::Sender::default(),
         })
     }
@@ -104,10 +104,10 @@ impl GatewayController {
         let mut state = self.state.borrow_mut();
         match change(&mut state) {
             Staleness::Nothing => {}
-            Staleness::Writes => self.may_write.notify_one(),
+            Staleness::Writes => self.wake_writer.notify_one(),
             stale => {
                 state.stale = state.stale.max(stale);
-                self.is_stale.notify_one();
+                self.wake_translator.notify_one();
             }
         }
     }
@@ -123,7 +123,7 @@ impl GatewayController {
             tracing::info!("this controller {}", if is_leader { "leads" } else { "no longer leads" });
             state.is_leader = is_leader;
             state.write_errors.clear();
-            self.may_write.notify_one();
+            self.wake_writer.notify_one();
         }
 
         let feeder = state.role.feeder(now);
@@ -136,7 +136,7 @@ impl GatewayController {
                 }
             }
             self.feeder.send_replace(feeder);
-            self.may_write.notify_one();
+            self.wake_writer.notify_one();
         }
         result
     }
@@ -149,7 +149,7 @@ impl GatewayController {
         self.feeder() == Feeder::Here
     }
 
-    pub(super) async fn feeder_is_no_longer(&self, feeder: Feeder) {
+    pub(super) async fn wait_for_feeder_change(&self, feeder: Feeder) {
         let _ = self.feeder.subscribe().wait_for(|current| *current != feeder).await;
     }
 
@@ -171,7 +171,7 @@ impl GatewayController {
 
 impl ControllerState {
     /// The names in DNS that pools have.
-    pub(super) fn names(&self) -> BTreeSet<String> {
+    pub(super) fn backend_names(&self) -> BTreeSet<String> {
         let pools = self.published.values().flat_map(|published| &published.plan.pools);
         pools
             .filter_map(|pool| if let InstanceSource::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
@@ -179,14 +179,14 @@ impl ControllerState {
     }
 
     /// Whether a ConfigMap of the mesh has the routes that it should.
-    pub(super) fn is_written(&self, config_map: &ObjectKey) -> bool {
+    pub(super) fn has_current_mesh_routes(&self, config_map: &ObjectKey) -> bool {
         let known = self.objects.config_maps.get(config_map).and_then(|object| object.spec.get(DataKey::MeshRoutes));
         known == self.outcome.mesh.get(config_map).map(String::as_str)
     }
 
     /// Whether everything has been translated and looked up once.
     pub(super) fn is_ready(&self) -> bool {
-        self.revision > 0 && self.names().iter().all(|name| self.resolved.contains_key(name))
+        self.revision > 0 && self.backend_names().iter().all(|name| self.resolved.contains_key(name))
     }
 
     /// Rebuilds whatever is stale, once all kinds are known.

@@ -102,7 +102,7 @@ impl ApiWriter<'_> {
     }
 
     async fn wait_for_change(&self, at_most: Duration) {
-        let _ = timeout(at_most, self.controller.may_write.notified()).await;
+        let _ = timeout(at_most, self.controller.wake_writer.notified()).await;
     }
 
     fn due_writes(&self, recent: &mut RecentWrites, grace_period: GracePeriod) -> Vec<ApiWrite> {

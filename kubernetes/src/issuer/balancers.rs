@@ -1,4 +1,4 @@
-//! Gives Services of the type LoadBalancer their addresses, for as long as this pod has the loan.
+//! Gives Services of the type LoadBalancer their addresses, for as long as this pod lends the issuer's state to its overlayd.
 //!
 //! The Services' statuses are the only record. Each write names the version that it was planned from, so it never overwrites
 //! what another writer has done meanwhile.

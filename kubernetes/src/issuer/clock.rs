@@ -1,4 +1,4 @@
-//! Compares this node's clock with the API server's before the state is lent.
+//! Compares this node's clock with the API server's before the issuer's state is lent to overlayd.
 //!
 //! A new issuer certifies itself, and its daemon takes a fresh certificate as proof that the clock is right.
 

@@ -1,4 +1,6 @@
-//! Chooses the gateways. A gateway stays one for as long as it can, because a change cuts the connections through it.
+//! Chooses the gateways: the nodes that translate Services for members outside the cluster.
+//!
+//! A gateway stays one for as long as it can, because a change cuts the connections through it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

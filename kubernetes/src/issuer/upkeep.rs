@@ -1,5 +1,7 @@
 //! Keeps the ledger in step with the cluster while the state is lent: removes deleted Nodes, appoints the gateways, and
-//! publishes the authority.
+//! publishes the certificate authority.
+//!
+//! The *ledger* is the issuer's list of admitted nodes. A gateway is a node that translates Services for members outside the cluster.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -90,13 +92,13 @@ impl LedgerUpkeep<'_> {
 
     /// Removes deleted Nodes. The watch may lag, so a list read after the ledger confirms each deletion.
     async fn remove_deleted(&self, ledger: &LedgerInfo, nodes: &NodesByName) -> Result<(), ApiError> {
-        if deleted(ledger, nodes.values().map(|node| node.certificate_info.label.clone())).is_empty() {
+        if deleted_nodes(ledger, nodes.values().map(|node| node.certificate_info.label.clone())).is_empty() {
             return Ok(());
         }
         let (objects, all) = (Api::<Node>::all(self.cluster.client.clone()), ListParams::default());
         let list = request("list Nodes", objects.list_metadata(&all)).await?;
         let is_complete = list.metadata.continue_.as_deref().is_none_or(str::is_empty);
-        let gone = deleted(ledger, list.items.iter().filter_map(|node| node.metadata.uid.as_deref()).map(label));
+        let gone = deleted_nodes(ledger, list.items.iter().filter_map(|node| node.metadata.uid.as_deref()).map(label));
         if !is_complete || gone.is_empty() {
             return Ok(());
         }
@@ -119,7 +121,7 @@ impl LedgerUpkeep<'_> {
             return Err(ApiError::new(Code::Config, "no node can be made a gateway", why, next));
         }
         let hosts = self.chooser.choose(&ledger.nodes, &nodes.values().collect::<Vec<_>>(), Instant::now());
-        let granted = self.certify(&hosts, &ranges, dns).await?;
+        let granted = self.certify_gateways(&hosts, &ranges, dns).await?;
         for member in ledger.nodes.iter().filter(|member| member.is_gateway != hosts.contains(&member.host)) {
             let Some(node) = nodes.values().find(|node| node.certificate_info == member.node) else { continue };
             let verb = if member.is_gateway { "no longer translates" } else { "translates" };
@@ -136,7 +138,12 @@ impl LedgerUpkeep<'_> {
 
     /// Makes these nodes gateways for as many ranges as fit in their certificates, and returns those ranges. The space
     /// depends on their names and subnets, so it is found by trial and error.
-    async fn certify(&self, hosts: &[HostId], all: &[Prefix], dns: Option<IpAddr>) -> Result<Vec<Prefix>, ApiError> {
+    async fn certify_gateways(
+        &self,
+        hosts: &[HostId],
+        all: &[Prefix],
+        dns: Option<IpAddr>,
+    ) -> Result<Vec<Prefix>, ApiError> {
         let mut ranges = fitting_ranges(all, MAX_GRANTS);
         loop {
             let domain = self.cluster.settings.cluster_domain.clone();
@@ -169,7 +176,7 @@ impl LedgerUpkeep<'_> {
 }
 
 /// The nodes in the ledger whose Node is not among these, which are given by their labels.
-fn deleted(ledger: &LedgerInfo, labels: impl Iterator<Item = String>) -> Vec<&LedgerNode> {
+fn deleted_nodes(ledger: &LedgerInfo, labels: impl Iterator<Item = String>) -> Vec<&LedgerNode> {
     let labels: BTreeSet<String> = labels.collect();
     ledger.nodes.iter().filter(|member| !labels.contains(&member.node.label)).collect()
 }
@@ -188,6 +195,6 @@ mod tests {
         };
         let ledger =
             LedgerInfo { issuer: HostId([0; 16]), authorities: Vec::new(), nodes: vec![member("n1"), member("n2")] };
-        assert_eq!(deleted(&ledger, ["n1", "another UID"].into_iter().map(label)), [&member("n2")]);
+        assert_eq!(deleted_nodes(&ledger, ["n1", "another UID"].into_iter().map(label)), [&member("n2")]);
     }
 }

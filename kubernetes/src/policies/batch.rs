@@ -29,7 +29,7 @@ enum PolicyTableChange {
 impl PolicyBatch {
     /// Splits it into chunks that each fit into a request to overlayd. There are none if nothing has changed.
     ///
-    /// What a policy selects comes before the policy, and goes after it. A policy comes before those that it overrides, and
+    /// Selected objects are added before their policy, and removed after it. A policy comes before those that it overrides, and
     /// before any is removed. A pod comes after all policies.
     pub(crate) fn into_chunks(mut self) -> impl Iterator<Item = PolicyChanges> {
         self.policies

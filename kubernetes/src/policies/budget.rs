@@ -19,7 +19,7 @@ const MAX_KEPT_SELECTOR: usize = 64;
 
 /// The treatment of a policy beyond the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PolicyCut {
+enum PolicyDegradation {
     /// It isolates its pods and allows nothing.
     Closed,
     /// It isolates all pods of its namespace and allows nothing.
@@ -28,7 +28,7 @@ enum PolicyCut {
     Omitted,
 }
 
-/// The demand of each namespace, and the policies that are cut.
+/// The demand of each namespace, and the policies that are degraded.
 #[derive(Debug, Default)]
 pub(super) struct PolicyBudget {
     /// The entries of each namespace's policies, as they were written.
@@ -40,7 +40,7 @@ pub(super) struct PolicyBudget {
     /// The most entries that a namespace got when they were last checked.
     allowance: usize,
     /// By namespace and key.
-    cuts: BTreeMap<String, BTreeMap<String, PolicyCut>>,
+    degradations: BTreeMap<String, BTreeMap<String, PolicyDegradation>>,
 }
 
 impl PolicyBudget {
@@ -56,14 +56,14 @@ impl PolicyBudget {
         let demand = self.demands.remove(namespace).unwrap_or(0) + added - removed;
         self.demands.extend((demand > 0).then(|| (namespace.to_owned(), demand)));
         self.total = self.total + added - removed;
-        if demand > 0 || self.cuts.contains_key(namespace) {
+        if demand > 0 || self.degradations.contains_key(namespace) {
             self.stale.insert(namespace.to_owned());
         } else {
             self.stale.remove(namespace);
         }
     }
 
-    /// Decides which policies are cut, and marks those whose treatment changed. Returns whether there are any.
+    /// Decides which policies are degraded, and marks those whose treatment changed. Returns whether there are any.
     pub(super) fn enforce(&mut self, list: &mut WatchedList<KubernetesPolicy>) -> bool {
         let allowance = self.fair_allowance();
         let before = std::mem::replace(&mut self.allowance, allowance);
@@ -74,10 +74,10 @@ impl PolicyBudget {
         let mut changed = Vec::new();
         for namespace in std::mem::take(&mut self.stale) {
             let is_over = self.demands.get(&namespace).is_some_and(|demand| *demand > allowance);
-            let new = if is_over { choose_cuts(list, &namespace, allowance) } else { BTreeMap::new() };
-            let old = self.cuts.remove(&namespace).unwrap_or_default();
+            let new = if is_over { choose_degradations(list, &namespace, allowance) } else { BTreeMap::new() };
+            let old = self.degradations.remove(&namespace).unwrap_or_default();
             changed.extend(old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned());
-            self.cuts.extend(is_over.then_some((namespace, new)));
+            self.degradations.extend(is_over.then_some((namespace, new)));
         }
         let has_changed = !changed.is_empty();
         list.changed.extend(changed);
@@ -86,10 +86,13 @@ impl PolicyBudget {
 
     /// The policy as it goes into the tables.
     pub(super) fn limit(&self, key: &str, policy: Arc<KubernetesPolicy>) -> Option<Arc<KubernetesPolicy>> {
-        let Some(cut) = self.cuts.get(namespace_of(key)).and_then(|cuts| cuts.get(key)) else { return Some(policy) };
-        (*cut != PolicyCut::Omitted).then(|| {
+        let Some(degradation) = self.degradations.get(namespace_of(key)).and_then(|degradations| degradations.get(key))
+        else {
+            return Some(policy);
+        };
+        (*degradation != PolicyDegradation::Omitted).then(|| {
             let mut policy = Arc::unwrap_or_clone(policy);
-            if *cut == PolicyCut::Widened {
+            if *degradation == PolicyDegradation::Widened {
                 policy.subject.pods = LabelSelector::default();
             }
             close(&mut policy);
@@ -97,9 +100,9 @@ impl PolicyBudget {
         })
     }
 
-    /// The keys of the policies that are cut, each with whether all pods of its namespace are isolated for it.
-    pub(super) fn cut_policies(&self) -> impl Iterator<Item = (&String, bool)> {
-        self.cuts.values().flatten().map(|(key, cut)| (key, *cut != PolicyCut::Closed))
+    /// The keys of the policies that are degraded, each with whether all pods of its namespace are isolated for it.
+    pub(super) fn degraded_policies(&self) -> impl Iterator<Item = (&String, bool)> {
+        self.degradations.values().flatten().map(|(key, degradation)| (key, *degradation != PolicyDegradation::Closed))
     }
 
     /// The largest allowance with which all namespaces fit together. Those that need less leave the rest to the others.
@@ -123,35 +126,42 @@ impl PolicyBudget {
     }
 }
 
-/// Cuts a namespace's policies, largest saving first, until the rest fit. A closed policy takes entries too.
-fn choose_cuts(list: &WatchedList<KubernetesPolicy>, namespace: &str, allowance: usize) -> BTreeMap<String, PolicyCut> {
+/// Degrades a namespace's policies, largest saving first, until the rest fit. A closed policy takes entries too.
+fn choose_degradations(
+    list: &WatchedList<KubernetesPolicy>,
+    namespace: &str,
+    allowance: usize,
+) -> BTreeMap<String, PolicyDegradation> {
     // `0` follows `/` in ASCII.
     let entries = list.entries.range(format!("{namespace}/")..format!("{namespace}0"));
     let policies = entries.filter_map(|(key, entry)| Some((key, entry.value.as_deref()?)));
     let (mut used, mut savings) = (0, Vec::new());
     for (key, policy) in policies.clone() {
         let (whole, selector) = (policy_entries(policy), set_entries(&policy.subject));
-        let (cut, kept) =
-            if selector > MAX_KEPT_SELECTOR { (PolicyCut::Widened, 1) } else { (PolicyCut::Closed, 1 + selector) };
+        let (degradation, kept) = if selector > MAX_KEPT_SELECTOR {
+            (PolicyDegradation::Widened, 1)
+        } else {
+            (PolicyDegradation::Closed, 1 + selector)
+        };
         used += whole;
-        savings.push((whole - kept, key, cut));
+        savings.push((whole - kept, key, degradation));
     }
     savings.sort_unstable_by_key(|(saved, key, _)| (*saved, *key));
-    let mut cuts = BTreeMap::new();
+    let mut degradations = BTreeMap::new();
     while used > allowance {
-        let Some((saved, key, cut)) = savings.pop() else {
+        let Some((saved, key, degradation)) = savings.pop() else {
             // Even closed they are too many. One policy of each sort isolates the namespace for all of them.
             let mut sorts = BTreeSet::new();
             let merge = |(key, policy): (&String, &KubernetesPolicy)| {
                 let is_first = sorts.insert((policy.egress.is_some(), policy.ingress.is_some(), policy.audit));
-                (key.clone(), if is_first { PolicyCut::Widened } else { PolicyCut::Omitted })
+                (key.clone(), if is_first { PolicyDegradation::Widened } else { PolicyDegradation::Omitted })
             };
             return policies.map(merge).collect();
         };
         used -= saved;
-        cuts.insert(key.clone(), cut);
+        degradations.insert(key.clone(), degradation);
     }
-    cuts
+    degradations
 }
 
 fn namespace_of(key: &str) -> &str {
@@ -166,7 +176,7 @@ pub(super) fn policy_entries(policy: &KubernetesPolicy) -> usize {
 }
 
 fn rule_entries(rule: &PolicyRule) -> usize {
-    let of_party = |party: &PolicyPeer| match party {
+    let of_peer = |peer: &PolicyPeer| match peer {
         PolicyPeer::Anyone | PolicyPeer::Domain(_) => 1,
         PolicyPeer::Pods(set) => 1 + set_entries(set),
         PolicyPeer::Block { except, .. } => 1 + except.len(),
@@ -177,7 +187,7 @@ fn rule_entries(rule: &PolicyRule) -> usize {
         PolicyPorts::Numbered { first, last, .. } => 1 + usize::from((last / 256).saturating_sub(first / 256) + 1) / 16,
         PolicyPorts::All | PolicyPorts::Named { .. } => 1,
     };
-    1 + rule.parties.iter().map(of_party).sum::<usize>() + rule.ports.iter().map(of_ports).sum::<usize>()
+    1 + rule.parties.iter().map(of_peer).sum::<usize>() + rule.ports.iter().map(of_ports).sum::<usize>()
 }
 
 fn set_entries(set: &PodSet) -> usize {

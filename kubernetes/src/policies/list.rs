@@ -104,7 +104,7 @@ impl<T: PartialEq> WatchedList<T> {
     }
 
     /// Counts every value as changed, and nothing else.
-    pub(super) fn mark_all(&mut self) {
+    pub(super) fn mark_all_changed(&mut self) {
         self.changed = self.values().map(|(key, _)| key.clone()).collect();
     }
 

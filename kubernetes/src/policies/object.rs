@@ -14,7 +14,7 @@ use crate::problems::printable;
 use crate::tables::ObjectDiagnostic;
 use crate::tables::chunks::{MAX_ENTRY_BYTES, json_bytes};
 use crate::tables::limits::MAX_RULE_PORTS;
-use crate::tables::reduce::{MAX_DIAGNOSTICS, QUOTED_BYTES};
+use crate::tables::reduce::{MAX_DIAGNOSTICS, MAX_QUOTED_BYTES};
 
 /// The annotation of a mirror pod. Its value is the UID under which the kubelet runs the static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
@@ -65,7 +65,7 @@ impl<'de, T: ReduceForPolicies> Deserialize<'de> for ReducedObject<T> {
         let object = Value::deserialize(deserializer)?;
         let mut diagnostics = Vec::new();
         let value = T::reduce(&object, &mut diagnostics).unwrap_or_else(|error| {
-            diagnostics.push(ObjectDiagnostic::Unparsable(printable(&error.to_string(), QUOTED_BYTES)));
+            diagnostics.push(ObjectDiagnostic::Unparsable(printable(&error.to_string(), MAX_QUOTED_BYTES)));
             None
         });
         diagnostics.dedup();

@@ -156,10 +156,10 @@ impl PolicyStore {
     /// Takes the whole tables, the baseline for later differences. The caller has checked [`Self::is_complete`].
     pub(crate) fn take_whole(&mut self) -> PolicyBatch {
         self.enforce_budget();
-        self.namespaces.mark_all();
-        self.nodes.mark_all();
-        self.network_policies.mark_all();
-        self.cluster_policies.mark_all();
+        self.namespaces.mark_all_changed();
+        self.nodes.mark_all_changed();
+        self.network_policies.mark_all_changed();
+        self.cluster_policies.mark_all_changed();
         self.taken_pods.clear();
         self.may_pods_differ = true;
         self.take_difference()
@@ -201,7 +201,7 @@ impl PolicyStore {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
         self.cluster_policies.add_diagnostics(findings, cluster_policy);
         let network_policy = ("networking.k8s.io/v1", "NetworkPolicy");
-        for (key, isolates_namespace) in self.budget.cut_policies() {
+        for (key, isolates_namespace) in self.budget.degraded_policies() {
             if let Some(entry) = self.network_policies.entries.get(key) {
                 findings.add(
                     network_policy,

@@ -36,7 +36,7 @@ impl ExternalServicePort {
     }
 
     /// Describes what a Service loses with it. The tables have no way to leave out a single port of an address.
-    pub(super) fn loss(self) -> String {
+    pub(super) fn describe_loss(self) -> String {
         self.address.map_or_else(|| self.to_string(), |address| address.to_string())
     }
 }

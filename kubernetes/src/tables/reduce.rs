@@ -48,7 +48,7 @@ const DEFAULT_AFFINITY_S: u32 = 10_800;
 /// How many diagnostics are kept for one object. The others show once these are corrected.
 pub(crate) const MAX_DIAGNOSTICS: usize = 3;
 /// How much of a malformed value is quoted, in bytes.
-pub(crate) const QUOTED_BYTES: usize = 200;
+pub(crate) const MAX_QUOTED_BYTES: usize = 200;
 
 /// An object as the API server sent it. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]
@@ -182,7 +182,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for ParsedResource<K> {
             resource_version: text("resourceVersion"),
             ..ObjectMeta::default()
         };
-        let object = K::deserialize(value).map_err(|error| printable(&error.to_string(), QUOTED_BYTES));
+        let object = K::deserialize(value).map_err(|error| printable(&error.to_string(), MAX_QUOTED_BYTES));
         Ok(Self { metadata, object })
     }
 }
@@ -250,7 +250,8 @@ impl ReduceForTables for core_v1::Service {
             Some("Local") => TrafficPolicy::Local,
             _ => TrafficPolicy::Cluster,
         };
-        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external }, diagnostics)?;
+        let entry =
+            within_size_limit(Service { addresses, ports, affinity_s, internal_traffic, external }, diagnostics)?;
         Some(ReducedService { entry, health_port })
     }
 }
@@ -268,7 +269,7 @@ impl ReduceForTables for discovery::EndpointSlice {
             "IPv4" => true,
             "IPv6" => false,
             other => {
-                diagnostics.push(ObjectDiagnostic::AddressType(printable(other, QUOTED_BYTES)));
+                diagnostics.push(ObjectDiagnostic::AddressType(printable(other, MAX_QUOTED_BYTES)));
                 return Some(ReducedSlice {
                     entry: EndpointSlice { service, ..EndpointSlice::default() },
                     ..ReducedSlice::default()
@@ -303,7 +304,7 @@ impl ReduceForTables for discovery::EndpointSlice {
                 hints,
             });
         }
-        let entry = if_small(EndpointSlice { service, ports, endpoints }, diagnostics)?;
+        let entry = within_size_limit(EndpointSlice { service, ports, endpoints }, diagnostics)?;
         let is_of_proxies = label(&self.metadata, PROXY_LABEL).is_some();
         Some(ReducedSlice { entry, zones: zones.into_iter().collect(), is_of_proxies })
     }
@@ -317,7 +318,7 @@ impl ReduceForTables for core_v1::Node {
         let internal = listed.iter().filter(|entry| entry.type_ == "InternalIP").map(|entry| entry.address.as_str());
         let named = self.metadata.annotations.as_ref().and_then(|all| all.get(UNDERLAY_ANNOTATION));
         let chosen = named.and_then(|text| underlay(text.split(',')));
-        let invalid_text = named.filter(|_| chosen.is_none()).map(|text| printable(text, QUOTED_BYTES));
+        let invalid_text = named.filter(|_| chosen.is_none()).map(|text| printable(text, MAX_QUOTED_BYTES));
         let underlay = chosen.or_else(|| underlay(internal)).unwrap_or_default();
         let listed = listed.iter().filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"));
         let parsed = listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
@@ -347,7 +348,7 @@ impl ReduceForTables for ServiceCIDR {
     fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Vec<Prefix>> {
         let parse = |text: String| {
             parse_ranges(&text)
-                .map_err(|why| diagnostics.push(ObjectDiagnostic::Range(printable(&why, QUOTED_BYTES))))
+                .map_err(|why| diagnostics.push(ObjectDiagnostic::Range(printable(&why, MAX_QUOTED_BYTES))))
                 .ok()
         };
         Some(self.spec?.cidrs?.into_iter().filter_map(parse).flatten().collect())
@@ -368,7 +369,7 @@ fn address(
     let diagnostic = match parsed.filter(|address| has_right_family(*address)) {
         Some(address) if Prefix::host(address).is_reserved() => ObjectDiagnostic::Reserved(address),
         Some(address) => return Some(address),
-        None => ObjectDiagnostic::Malformed(printable(text, QUOTED_BYTES)),
+        None => ObjectDiagnostic::Malformed(printable(text, MAX_QUOTED_BYTES)),
     };
     diagnostics.push(diagnostic);
     None
@@ -395,7 +396,7 @@ fn port(
         }
         (Some(_), _) => ObjectDiagnostic::PortNumber(number),
         (None, _) => ObjectDiagnostic::Protocol {
-            protocol: printable(&protocol_name.unwrap_or_default(), QUOTED_BYTES),
+            protocol: printable(&protocol_name.unwrap_or_default(), MAX_QUOTED_BYTES),
             port: number,
         },
     };
@@ -413,7 +414,7 @@ fn hints(given: &discovery::EndpointHints, node_name: &str) -> TopologyHints {
     }
 }
 
-fn if_small<T: Serialize>(entry: T, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<T> {
+fn within_size_limit<T: Serialize>(entry: T, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<T> {
     if chunks::json_bytes(&entry) <= chunks::MAX_ENTRY_BYTES {
         return Some(entry);
     }

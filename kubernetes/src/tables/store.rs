@@ -396,7 +396,7 @@ impl ServiceStore {
     fn diagnose_external_port(&self, key: &str, external_port: ExternalServicePort) -> Option<ObjectDiagnostic> {
         let owner = self.external_ports.owner(external_port).filter(|owner| *owner != key)?;
         Some(ObjectDiagnostic::ExternalPortTaken {
-            lost: external_port.loss(),
+            lost: external_port.describe_loss(),
             shared: external_port.to_string(),
             owner: owner.to_owned(),
         })

@@ -86,7 +86,7 @@ impl HealthServer {
     }
 }
 
-/// Who else may listen at a port.
+/// Whether another agent may listen at the same port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortSharing {
     Exclusive,

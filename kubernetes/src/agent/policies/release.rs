@@ -26,7 +26,7 @@ const ACTION: &str = "read the policies of a new pod";
 /// How long a watch may lag before it counts as hanging and lists again. A healthy one lags by milliseconds.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times a round waits that long before it gives way to a new one.
-const WAITS: usize = 5;
+const MAX_WAITS: usize = 5;
 /// How long one read may take. On a connection that hangs, the client would wait for most of a minute.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest pause after a failed round. A pod's start waits for the next one.
@@ -53,7 +53,7 @@ pub(super) async fn run(client: &Client, state: &AgentState, restarts: &RelistSi
         if state.policies.borrow().waiting().is_empty() {
             state.problems.set(ACTION, Vec::new());
         }
-        state.until_policies(|store| !store.waiting().is_empty()).await;
+        state.wait_for_policies(|store| !store.waiting().is_empty()).await;
         let pods = state.policies.borrow().waiting().clone();
         match read(client, &pods.values().collect()).await {
             Ok(listings) => {
@@ -81,8 +81,8 @@ async fn catch_up(state: &AgentState, restarts: &RelistSignals, listings: &[(Pod
             .map(|(source, _)| *source)
             .collect()
     };
-    for _ in 0..WAITS {
-        if timeout(CATCH_UP_TIMEOUT, state.until_policies(|store| lagging(store).is_empty())).await.is_ok() {
+    for _ in 0..MAX_WAITS {
+        if timeout(CATCH_UP_TIMEOUT, state.wait_for_policies(|store| lagging(store).is_empty())).await.is_ok() {
             return true;
         }
         let late = lagging(&state.policies.borrow());

@@ -51,7 +51,7 @@ impl WatchProgress {
     }
 
     /// Whether both have seen the same changes.
-    pub(in crate::gateway) fn is_level_with(&self, other: &Self) -> bool {
+    pub(in crate::gateway) fn is_in_sync_with(&self, other: &Self) -> bool {
         !self.lacks_change_of(other) && !other.lacks_change_of(self)
     }
 

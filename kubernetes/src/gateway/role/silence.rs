@@ -1,6 +1,7 @@
-//! The silence after which a controller counts as gone.
+//! The timeout after which a controller that does not answer counts as gone.
 //!
-//! A controller answers nobody while it translates. Most translations reuse earlier results and are quick, so the limit follows the
+//! A controller answers nobody while it translates objects into routes.
+//! Most translations reuse earlier results and are quick, so the limit follows the
 //! longest recent one, not the last.
 
 use std::time::{Duration, Instant};
@@ -16,19 +17,19 @@ const HALF_LIFE: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct SilenceLimit {
     peak: Duration,
-    measured: Option<Instant>,
+    measured_at: Option<Instant>,
 }
 
 impl SilenceLimit {
     pub(in crate::gateway) fn handle_translation(&mut self, duration: Duration, now: Instant) {
         if duration > self.translation_time(now) {
             self.peak = duration.min(MAX_TRANSLATION);
-            self.measured = Some(now);
+            self.measured_at = Some(now);
         }
     }
 
     pub(in crate::gateway) fn translation_time(&self, now: Instant) -> Duration {
-        let age = self.measured.map_or(Duration::ZERO, |measured| now.saturating_duration_since(measured));
+        let age = self.measured_at.map_or(Duration::ZERO, |measured_at| now.saturating_duration_since(measured_at));
         self.peak.mul_f64(0.5_f64.powf(age.div_duration_f64(HALF_LIFE)))
     }
 

@@ -15,7 +15,7 @@ fn address(pod: usize) -> SocketAddr {
 
 fn started(pod: usize) -> ControllerRole {
     let mut role = ControllerRole::new(PODS[pod].to_owned(), 2);
-    role.unelected = Some(BTreeMap::new());
+    role.pods_without_election = Some(BTreeMap::new());
     role.progress.handle_event("slices", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
     role.progress.handle_event("routes", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
     role
@@ -152,12 +152,12 @@ fn deleted_lease_is_made_again_by_its_holder() {
 fn leader_waits_for_the_end_of_an_older_controller() {
     let mut world = World::new();
     for unelected in [None, Some([("old".to_owned(), None)].into())] {
-        world.pods[0].unelected = unelected;
+        world.pods[0].pods_without_election = unelected;
         world.run(60, &[0]);
         assert_eq!(world.writers(), [false, false]);
     }
 
-    world.pods[0].unelected = Some([("on-a-lost-node".to_owned(), Some(world.now))].into());
+    world.pods[0].pods_without_election = Some([("on-a-lost-node".to_owned(), Some(world.now))].into());
     assert_eq!(world.writers(), [false, false]);
     world.run(10, &[0]);
     assert_eq!(world.writers(), [true, false]);
@@ -236,10 +236,10 @@ fn claim_without_a_response_counts_once_a_read_shows_it() {
 fn standby_is_missed_until_its_proxies_have_had_time_to_move() {
     let mut world = World::new();
     for _ in 0..6 {
-        assert!(world.pods[0].misses_standby());
+        assert!(world.pods[0].is_standby_missing());
         world.report();
     }
-    assert!(!world.pods[0].misses_standby());
+    assert!(!world.pods[0].is_standby_missing());
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn standby_that_lags_too_gets_no_proxies() {
 #[test]
 fn proxies_stay_without_the_api_server_unless_another_controller_may_know_more() {
     let mut world = World::new();
-    world.pods[1].directed = Some(Feeder::Peer(address(0)));
+    world.pods[1].named_feeder = Some(Feeder::Peer(address(0)));
     world.run(600, &[]);
     assert_eq!([world.report(), world.pods[1].feeder(world.now)], [Feeder::Here, Feeder::Peer(address(0))]);
 

@@ -40,6 +40,7 @@ impl ObjectRollout<'_> {
     /// A proxy turns ready only once some controller has sent it the routes.
     fn may_be_fed_elsewhere(&self, proxies: &ObjectKey) -> bool {
         let deployment = self.state.objects.deployments.get(proxies);
-        self.state.role.misses_standby() && deployment.is_some_and(|deployment| deployment.status.ready_replicas > 0)
+        self.state.role.is_standby_missing()
+            && deployment.is_some_and(|deployment| deployment.status.ready_replicas > 0)
     }
 }

@@ -46,7 +46,7 @@ fn parent_entry(rollout: &ObjectRollout<'_>, route: &Route, verdict: &ParentVerd
     if was_accepted || verdict.refusal.is_some() {
         conditions.accepted_unless(verdict.refusal.as_ref());
     } else if let Some(config_map) = &verdict.config_map
-        && !rollout.state.is_written(config_map)
+        && !rollout.state.has_current_mesh_routes(config_map)
     {
         conditions.acceptance_pending(rollout.state.write_errors.get(&ObjectId::new(Kind::ConfigMap, config_map))?);
     } else if let Some(proxies) = &verdict.proxies

@@ -145,7 +145,7 @@ async fn with_pair(first: Cluster, second: Cluster, test: impl AsyncFnOnce(Runni
         let leader = Running::start("first", &client, first).await;
         leader.until(|state| state.is_leader).await;
         let standby = Running::start("second", &client, second).await;
-        standby.until(|state| state.role.directed.is_some()).await;
+        standby.until(|state| state.role.named_feeder.is_some()).await;
         test(leader, standby).await;
     };
     LocalSet::new().run_until(all).await;
@@ -175,12 +175,12 @@ async fn all_proxies_are_with_the_leader_until_it_lags() {
         leader.see_change("1");
         standby.see_change("2");
         leader.until(|state| state.sessions.is_empty()).await;
-        standby.until(|state| state.role.directed == Some(Feeder::Here)).await;
+        standby.until(|state| state.role.named_feeder == Some(Feeder::Here)).await;
         leader.connect_proxy().await;
         standby.until(|state| acknowledgements(state) == 1).await;
 
         standby.until(|state| state.is_leader).await;
-        leader.until(|state| state.role.directed == Some(Feeder::Peer(standby.pod.address))).await;
+        leader.until(|state| state.role.named_feeder == Some(Feeder::Peer(standby.pod.address))).await;
         standby.until(|state| acknowledgements(state) == 1).await;
     })
     .await;

@@ -45,7 +45,7 @@ fn translate_class(pass: &mut TranslationPass<'_>, class: &str, class_names: BTr
     let mut cluster = WatchedCluster {
         backends: &pass.backends,
         certificates: &mut pass.cache.certificates,
-        fallback: &pass.cache.fallback,
+        fallback: &pass.cache.fallback_certificate,
         class_names,
     };
     let cache = pass.cache.ingresses.entry(name.clone()).or_default();

@@ -29,7 +29,7 @@ pub(in crate::gateway) struct TranslationCache {
     /// The owners of host names, by the proxies of their Gateway.
     pub(super) claims: BTreeMap<ObjectKey, HostClaims>,
     /// The certificate for the hosts of Ingresses that have none.
-    pub(in crate::gateway) fallback: TlsCredential,
+    pub(in crate::gateway) fallback_certificate: TlsCredential,
 }
 
 /// Everything that a route's translation depends on, apart from its references.
@@ -39,7 +39,7 @@ struct RouteVersion {
     generation: i64,
     /// A change of an annotation starts no new generation.
     demanded_policies: Option<String>,
-    inheritance: String,
+    inherited_settings_id: String,
 }
 
 impl TranslationCache {
@@ -86,7 +86,7 @@ impl<'a> TranslationPass<'a> {
             uid: route.meta.uid.clone(),
             generation: route.meta.generation,
             demanded_policies: route.meta.annotation(POLICIES_ANNOTATION).map(str::to_owned),
-            inheritance: inherited.id().to_owned(),
+            inherited_settings_id: inherited.id().to_owned(),
         };
 
         let translated = self.cache.routes.entry(version).or_insert_with_key(|version| {

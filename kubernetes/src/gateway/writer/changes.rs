@@ -145,7 +145,9 @@ fn abandoned_workloads(state: &ControllerState) -> impl Iterator<Item = ObjectCh
 fn removed_classes(state: &ControllerState, settings: &GatewaySettings) -> Vec<ObjectChange> {
     let classes = IngressClasses { objects: &state.objects, settings };
     let is_due = |object: &&KubeMetadata| {
-        classes.removed_owner(object).is_some_and(|class| object.kind != Kind::Service || !classes.keeps_service(class))
+        classes
+            .removed_class_of(object)
+            .is_some_and(|class| object.kind != Kind::Service || !classes.keeps_service(class))
     };
     unused_objects(state).filter(is_due).map(ObjectChange::delete).collect()
 }
@@ -163,7 +165,7 @@ fn mesh_config_maps(state: &ControllerState, namespace: &str) -> Vec<ObjectChang
     let owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": MESH_NAME, "uid": owner.meta.uid });
 
     let mut changes = Vec::new();
-    for (key, routes) in state.outcome.mesh.iter().filter(|(key, _)| !state.is_written(key)) {
+    for (key, routes) in state.outcome.mesh.iter().filter(|(key, _)| !state.has_current_mesh_routes(key)) {
         let manifest = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",

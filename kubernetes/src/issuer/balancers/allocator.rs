@@ -14,11 +14,11 @@ use super::refusal::{AllocationRefusal, ServiceIpFamily};
 use crate::edge::AddressPool;
 
 /// How many freed addresses are remembered.
-const REMEMBERED: usize = 1024;
+const MAX_REMEMBERED: usize = 1024;
 /// The most free addresses of a pool that are counted.
-const COUNTED: usize = 1024;
+const MAX_COUNTED: usize = 1024;
 /// The most addresses searched per range. A range may have no usable one among billions.
-const SEARCHED: usize = 1 << 16;
+const MAX_SEARCHED: usize = 1 << 16;
 
 /// The objects that a plan is made from.
 pub(super) struct AllocationInputs<'a> {
@@ -65,9 +65,9 @@ pub(super) struct AddressAllocator {
     /// The addresses that they have given up, the latest last. Clients may still use them, so they are given out last.
     freed: VecDeque<IpAddr>,
     /// The Service that had each of those.
-    former: BTreeMap<IpAddr, String>,
+    former_owners: BTreeMap<IpAddr, String>,
     /// By Service, its request when it last kept all its addresses. Of two that can no longer share one, the one that has changed gives way.
-    settled: BTreeMap<String, BalancerRequest>,
+    stable_requests: BTreeMap<String, BalancerRequest>,
 }
 
 /// A Service whose status is ours to write, and what it has been granted so far.
@@ -94,18 +94,19 @@ impl AddressAllocator {
             allocations.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
         let mut assignees: Vec<_> = allocations.iter_mut().collect();
-        assignees.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.request.as_ref());
+        assignees.sort_by_cached_key(|it| self.stable_requests.get(it.key) != it.claim.request.as_ref());
         assignees.iter_mut().for_each(|allocation| round.keep(allocation, &allocation.claim.ingress));
         let kept = allocations.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
-        self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.request.clone()?))).collect();
+        self.stable_requests = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.request.clone()?))).collect();
         for allocation in &mut allocations {
             round.keep(allocation, self.planned.get(allocation.key).map_or(&[], |(_, addresses)| addresses));
         }
         for allocation in &mut allocations {
             round.grant_requested(allocation);
         }
-        let former: BTreeSet<_> = self.former.iter().map(|(address, key)| (key.as_str(), *address)).collect();
-        for (key, address) in former {
+        let former_owners: BTreeSet<_> =
+            self.former_owners.iter().map(|(address, key)| (key.as_str(), *address)).collect();
+        for (key, address) in former_owners {
             if let Some(allocation) = allocations.iter_mut().find(|it| it.key == key) {
                 round.restore(allocation, address);
             }
@@ -119,10 +120,10 @@ impl AddressAllocator {
         for ServiceAllocation { key, claim, mut granted, released, refusals } in allocations {
             // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.request.as_ref().is_some_and(|request| request.is_explicit);
-            let is_told = |refusal: &AllocationRefusal| {
+            let is_reported = |refusal: &AllocationRefusal| {
                 is_for_us || !inputs.pools.is_empty() && !matches!(refusal, AllocationRefusal::NoPool(..))
             };
-            let refusals = refusals.into_iter().filter(is_told);
+            let refusals = refusals.into_iter().filter(is_reported);
             plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
             let primary = claim.request.as_ref().and_then(|request| request.families.first().copied());
             granted.sort_by_key(|address| Some(ServiceIpFamily::of(*address)) != primary);
@@ -146,10 +147,10 @@ impl AddressAllocator {
         self.freed.retain(|address| !held.contains_key(address));
         for (address, key) in self.held.iter().filter(|(address, _)| !held.contains_key(address)) {
             self.freed.push_back(*address);
-            self.former.insert(*address, key.clone());
+            self.former_owners.insert(*address, key.clone());
         }
-        self.freed.drain(..self.freed.len().saturating_sub(REMEMBERED));
-        self.former.retain(|address, _| self.freed.contains(address));
+        self.freed.drain(..self.freed.len().saturating_sub(MAX_REMEMBERED));
+        self.former_owners.retain(|address, _| self.freed.contains(address));
         self.held = held;
     }
 }
@@ -165,7 +166,7 @@ struct AllocationRound<'a> {
     /// All Services that were granted each address.
     assignees: BTreeMap<IpAddr, Vec<(&'a str, &'a AddressClaim)>>,
     /// The addresses that a Service is giving up. They are free once its status shows that.
-    leaving: BTreeSet<IpAddr>,
+    releasing: BTreeSet<IpAddr>,
     /// The Services that have each address in `externalIPs`.
     external: BTreeMap<IpAddr, Vec<&'a str>>,
     /// How many more addresses may be granted.
@@ -208,7 +209,7 @@ impl<'a> AllocationRound<'a> {
                 inputs,
                 owners,
                 assignees: BTreeMap::new(),
-                leaving: BTreeSet::new(),
+                releasing: BTreeSet::new(),
                 external,
                 capacity,
                 free: BTreeMap::new(),
@@ -230,7 +231,7 @@ impl<'a> AllocationRound<'a> {
                     if is_new && allocation.claim.ingress.contains(&address) {
                         allocation.released.push((address, why));
                     }
-                    self.leaving.insert(address);
+                    self.releasing.insert(address);
                 }
             }
         }
@@ -272,7 +273,7 @@ impl<'a> AllocationRound<'a> {
                 (Ok(()), Some(key)) => {
                     allocation.refusals.push(AllocationRefusal::Taken(address, "Service", (*key).to_owned()))
                 }
-                (Ok(()), None) if self.leaving.contains(&address) => {}
+                (Ok(()), None) if self.releasing.contains(&address) => {}
                 (Ok(()), None) => self.grant(allocation, address),
             }
         }
@@ -381,7 +382,7 @@ impl<'a> AllocationRound<'a> {
     ) -> VecDeque<(Option<usize>, IpAddr)> {
         let places: BTreeMap<_, _> = freed.iter().enumerate().map(|(place, address)| (*address, place)).collect();
         let (mut free, mut seen) = (Vec::new(), BTreeSet::new());
-        let all = ranges(pool, family).flat_map(|range| range.iter().take(SEARCHED));
+        let all = ranges(pool, family).flat_map(|range| range.iter().take(MAX_SEARCHED));
         for address in
             all.filter(|address| self.is_free(*address) && seen.insert(*address)).take(self.capacity + places.len())
         {
@@ -392,14 +393,14 @@ impl<'a> AllocationRound<'a> {
     }
 
     fn is_free(&self, address: IpAddr) -> bool {
-        let is_in_use = self.leaving.contains(&address) || self.external.contains_key(&address);
+        let is_in_use = self.releasing.contains(&address) || self.external.contains_key(&address);
         is_usable(address) && !is_in_use && self.owner(address).is_none()
     }
 
     /// How many addresses of a pool Services have, and how many are free.
     fn usage(&self, pool: &AddressPool) -> (u64, u64) {
-        let all = pool.ranges.iter().flat_map(|range| range.iter().take(2 * COUNTED));
-        let free: BTreeSet<IpAddr> = all.filter(|address| self.is_free(*address)).take(COUNTED).collect();
+        let all = pool.ranges.iter().flat_map(|range| range.iter().take(2 * MAX_COUNTED));
+        let free: BTreeSet<IpAddr> = all.filter(|address| self.is_free(*address)).take(MAX_COUNTED).collect();
         (self.owners.keys().filter(|address| pool.contains(**address)).count() as u64, free.len() as u64)
     }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::refusal::{AllocationRefusal, ServiceIpFamily};
 use crate::edge::{created, texts};
 use crate::problems::printable;
-use crate::tables::reduce::{PROXY_NAME_LABEL, QUOTED_BYTES};
+use crate::tables::reduce::{MAX_QUOTED_BYTES, PROXY_NAME_LABEL};
 
 /// The `loadBalancerClass` that asks for the overlay by name.
 const CLASS: &str = "overlay.internal/edge";
@@ -144,7 +144,7 @@ impl BalancerRequest {
                 || [ADDRESSES_ANNOTATION, POOL_ANNOTATION].iter().any(|name| given(&annotations[name]).is_some()),
             is_flexible: spec["ipFamilyPolicy"] == "PreferDualStack",
             addresses: requested.map_or(Ok(Vec::new()), |text| parse_request(&text, &families)),
-            pool: given(&annotations[POOL_ANNOTATION]).map(|name| printable(&name, QUOTED_BYTES)),
+            pool: given(&annotations[POOL_ANNOTATION]).map(|name| printable(&name, MAX_QUOTED_BYTES)),
             ports: spec["ports"].as_array().into_iter().flatten().filter_map(port).collect(),
             share_key: given(&annotations[SHARE_ANNOTATION]),
             local_selector: (spec["externalTrafficPolicy"] == "Local").then(|| spec["selector"].to_string()),
@@ -154,7 +154,7 @@ impl BalancerRequest {
 }
 
 fn parse_request(text: &str, families: &[ServiceIpFamily]) -> Result<Vec<IpAddr>, AllocationRefusal> {
-    let malformed = || AllocationRefusal::Malformed(printable(text, QUOTED_BYTES));
+    let malformed = || AllocationRefusal::Malformed(printable(text, MAX_QUOTED_BYTES));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for part in text.split(',') {
         let address = part.trim().parse().map_err(|_| malformed())?;

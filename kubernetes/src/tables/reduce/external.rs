@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{ExternalAccess, TrafficPolicy};
 
-use super::{QUOTED_BYTES, address, port, protocol};
+use super::{MAX_QUOTED_BYTES, address, port, protocol};
 use crate::api::{outermost, parse_cidr};
 use crate::problems::printable;
 use crate::tables::diagnostic::ObjectDiagnostic;
@@ -104,7 +104,8 @@ impl ServiceView<'_> {
         };
         let parse = |text: &str| {
             let range = parse_cidr(text.trim());
-            diagnostics.extend(range.is_none().then(|| ObjectDiagnostic::SourceRange(printable(text, QUOTED_BYTES))));
+            diagnostics
+                .extend(range.is_none().then(|| ObjectDiagnostic::SourceRange(printable(text, MAX_QUOTED_BYTES))));
             range
         };
         Some(outermost(texts.into_iter().filter_map(parse)))
