@@ -227,7 +227,7 @@ fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), CliError> {
         ("subnets", units::list(&peer.subnets)),
         ("encapsulation", encapsulation),
         ("cipher", units::or_dash(peer.cipher.as_ref()) + &spread),
-        ("endpoint", units::or_dash(peer.way())),
+        ("endpoint", units::or_dash(peer.describe_path())),
         ("tried at", units::list(&peer.endpoints)),
         ("control", status::control(peer.control).to_owned()),
         ("data", status::data(peer.data).to_owned()),

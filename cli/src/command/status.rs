@@ -212,7 +212,7 @@ fn peer_table(peers: &[PeerStatus]) -> TextTable {
             peer.name.clone(),
             subnet,
             peer.carrier().to_owned(),
-            peer.way().unwrap_or_default(),
+            peer.describe_path().unwrap_or_default(),
             control(peer.control).to_owned(),
             data(peer.data).to_owned(),
             peer.rtt_us.map(units::rtt).unwrap_or_default(),

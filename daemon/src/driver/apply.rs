@@ -235,7 +235,7 @@ impl Driver {
         let path = &self.parts.packet_path;
         let tables = &path.shared.snapshot.load().tables;
         let is_meant = |client, server| {
-            tables.egress.way_out(client, server).is_some_and(|egress| addresses.contains(&egress.address))
+            tables.egress.egress_route(client, server).is_some_and(|egress| addresses.contains(&egress.address))
                 && tables.is_own_container(client)
                 && tables.is_outside(server)
         };

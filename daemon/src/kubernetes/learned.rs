@@ -132,7 +132,7 @@ impl LearnedTask {
                 _ = stop.changed() => return,
                 () = async { if pause > TICK { tokio::time::sleep(pause).await } else { aligned_tick(TICK).await } } => {}
             }
-            let (stats, start) = (table.figures(), Instant::now());
+            let (stats, start) = (table.stats(), Instant::now());
             if !self.packet_path.needs_learned_names() {
                 // An earlier run may have left one.
                 if (std::mem::take(&mut saved) != LearnedStats::default()) | std::mem::take(&mut is_first) {
@@ -224,7 +224,7 @@ impl LearnedFile {
     /// Saves the table once the workers have ended. A host that has learned nothing gets no file.
     pub(crate) async fn finish(&self, packet_path: &PacketPath, events: &EventLog) {
         let table = &packet_path.shared.learned;
-        if table.figures() != LearnedStats::default()
+        if table.stats() != LearnedStats::default()
             && packet_path.needs_learned_names()
             && let Err(error) = self.save_in_background(table).await
         {

@@ -588,7 +588,7 @@ impl PacketTracer {
                 Some("attach the container (`overlayctl endpoint add`), or use the address it has".to_owned());
             return refused;
         }
-        if let Some(egress) = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst)) {
+        if let Some(egress) = tables.egress.egress_route(src, dst).filter(|_| tables.is_outside(dst)) {
             return step(name, TraceOutcome::Pass, format!("out of the overlay, with the source {}", egress.address));
         }
         if tables.is_on_flannel(dst) {

@@ -34,7 +34,7 @@ impl<'a> FlowCopy<'a> {
         let (shared, now) = (&self.path.shared, Instant::now());
         send_table(link, FlowTableKind::Filter, |write| self.path.conntrack.take_changes(now, write))?;
         send_table(link, FlowTableKind::Services, |write| shared.translator.take_changes(now, write))?;
-        let names = shared.learned.figures();
+        let names = shared.learned.stats();
         if names != self.names && names.entries <= most_names {
             self.names = names;
             link.send(&HandOverMessage::Names(SavedPod::all_of(&shared.learned)))?;

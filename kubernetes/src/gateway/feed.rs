@@ -185,7 +185,7 @@ impl ProxyFeed {
     fn handle_report(&self, proxies: &ObjectKey, id: u64, report: GatewayProxyReport) {
         let mut state = self.controller.state.borrow_mut();
         if state.report_metrics_until.is_some() {
-            state.requests.add_figures(&report.figures);
+            state.requests.add_stats(&report.figures);
         }
         if !report.lines.is_empty() {
             self.controller.wake_tap.notify_waiters();

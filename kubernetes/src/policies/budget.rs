@@ -1,6 +1,7 @@
 //! Limits how much of overlayd's tables NetworkPolicies take, so that one namespace cannot make it refuse them all.
 //!
-//! Which policies give way depends only on the policies that exist, so all nodes agree. Namespaces within their allowance cost
+//! A policy beyond the budget is *degraded*: it still isolates its pods, but allows nothing.
+//! Which policies are degraded depends only on the policies that exist, so all nodes agree. Namespaces within their allowance cost
 //! one sum per change.
 
 use std::collections::{BTreeMap, BTreeSet};

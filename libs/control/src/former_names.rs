@@ -35,3 +35,18 @@ pub(crate) mod problem_codes {
 pub(crate) mod root {
     pub use crate::ControlClient as Client;
 }
+
+impl crate::api::RequestLog {
+    #[doc(hidden)]
+    pub fn add_figures(&mut self, stats: &[crate::api::SiteStats]) {
+        self.add_stats(stats);
+    }
+}
+
+impl crate::api::PeerStatus {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn way(&self) -> Option<String> {
+        self.describe_path()
+    }
+}

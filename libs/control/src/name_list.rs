@@ -1,6 +1,6 @@
 //! Shortens lists of names for messages.
 
-/// The first three names in order, and how many more there are.
+/// Abbreviates a list of names for a message, as in `a, b, c and 2 more`. The names are sorted first.
 pub fn first_names<T: AsRef<str> + Ord>(names: impl IntoIterator<Item = T>) -> String {
     let mut names: Vec<T> = names.into_iter().collect();
     names.sort_unstable();

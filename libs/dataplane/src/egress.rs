@@ -67,7 +67,7 @@ impl EgressTable {
 
     /// A container's egress route to a destination outside the cluster; `None` if no rule matches.
     #[must_use]
-    pub fn way_out(&self, container: IpAddr, destination: IpAddr) -> Option<&EgressRoute> {
+    pub fn egress_route(&self, container: IpAddr, destination: IpAddr) -> Option<&EgressRoute> {
         let routes = self.chosen.get(&container).filter(|_| !self.direct.contains(&destination))?;
         routes.iter().find(|route| route.exit.covers(destination))
     }

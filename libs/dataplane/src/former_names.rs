@@ -83,3 +83,23 @@ pub(crate) mod slots {
 pub(crate) mod trace {
     pub use crate::trace::describe_policy as policy_words;
 }
+
+impl crate::egress::EgressTable {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn way_out(
+        &self,
+        container: std::net::IpAddr,
+        destination: std::net::IpAddr,
+    ) -> Option<&crate::egress::EgressRoute> {
+        self.egress_route(container, destination)
+    }
+}
+
+impl crate::learned::LearnedTable {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn figures(&self) -> crate::learned::LearnedStats {
+        self.stats()
+    }
+}

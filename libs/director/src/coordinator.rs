@@ -204,7 +204,7 @@ impl Coordinator {
 
     /// Returns the counters of each client and service in the mesh.
     pub fn mesh_metrics(&self) -> impl Iterator<Item = SiteStats> {
-        self.mesh.metrics.figures()
+        self.mesh.metrics.stats()
     }
 
     /// Returns the mesh proxy's lasting failures towards instances.

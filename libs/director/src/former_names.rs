@@ -62,3 +62,10 @@ pub(crate) mod sites {
         TrialVerdict as Verdict, active_definitions as in_force, add_placeholders as add_stand_ins,
     };
 }
+
+impl crate::mesh::PairMetrics {
+    #[doc(hidden)]
+    pub fn figures(&self) -> impl Iterator<Item = overlay_control::api::SiteStats> {
+        self.stats()
+    }
+}

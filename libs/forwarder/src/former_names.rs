@@ -108,3 +108,11 @@ pub(crate) mod wireguard_order {
 pub(crate) mod worker {
     pub use crate::worker::{OutgoingPackets as Outgoing, ReceiveProgress as Progress, WorkerPool as Workers};
 }
+
+impl crate::peers::PeerState {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn way(&self) -> Option<crate::peers::SendPath> {
+        self.send_path()
+    }
+}

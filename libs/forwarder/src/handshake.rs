@@ -198,7 +198,7 @@ impl HandshakeThread {
         }
 
         for _ in 0..LANE_MESSAGES {
-            let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+            let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut()) else { return };
             let Some(datagram) = tunnel.poll_lanes(&self.local, now) else { return };
             self.send(&send_path, &datagram);
             // Workers wait for one handshake at most.
@@ -208,7 +208,7 @@ impl HandshakeThread {
 
     /// Runs the timers of the AES keys, and sends their messages.
     fn send_aes(&mut self, state: &mut PeerState, now: Instant) {
-        let (send_path, mut out) = (state.way(), [0; HANDSHAKE_MAX]);
+        let (send_path, mut out) = (state.send_path(), [0; HANDSHAKE_MAX]);
         while let Some(len) = state.tunnel.as_mut().and_then(|tunnel| tunnel.poll_aes(now, &mut out)) {
             send_path.iter().for_each(|send_path| self.send(send_path, &out[..len]));
         }
@@ -223,7 +223,7 @@ impl HandshakeThread {
     }
 
     fn send_pending(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
-        let Some(send_path) = state.way() else { return };
+        let Some(send_path) = state.send_path() else { return };
         self.drop_aged(state, now);
         let (mut packets, mut bytes) = (0, 0);
         while let Some(mut packet) = state.pop_pending() {
@@ -252,7 +252,7 @@ impl HandshakeThread {
         let mut state = path.peer.state.lock();
         self.send_lanes(path, &mut state, now);
         let state = &mut *state;
-        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut()) else { return };
         if tunnel.has_session() {
             self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
             return self.send_aes(state, now);
@@ -265,7 +265,7 @@ impl HandshakeThread {
 
     fn renew(&mut self, path: &PathPeer, now: Instant) {
         let (state, mut out) = (&mut *path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut()) else { return };
         let is_in_use =
             tunnel.has_session() || tunnel.last_handshake().is_none() && self.shared.sibling.load().is_some();
         if let Some(len) = is_in_use.then(|| tunnel.renew(now, &mut out)).flatten() {
@@ -275,7 +275,7 @@ impl HandshakeThread {
 
     fn confirm(&mut self, path: &PathPeer, now: Instant) {
         let (mut state, mut out) = (path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let send_path = state.way();
+        let send_path = state.send_path();
         let tunnel = state.tunnel.as_mut().filter(|tunnel| tunnel.has_session());
         let (Some(len), Some(send_path)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), send_path) else {
             return;
@@ -295,7 +295,7 @@ impl HandshakeThread {
         let state = &mut *state;
         self.drop_aged(state, now);
         self.send_aes(state, now);
-        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut()) else { return };
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.tick(now, &mut out) {
             self.send(&send_path, &out[..len]);

@@ -149,7 +149,7 @@ impl PeerState {
     /// Where the peer's WireGuard datagrams go.
     #[inline]
     #[must_use]
-    pub fn way(&self) -> Option<SendPath> {
+    pub fn send_path(&self) -> Option<SendPath> {
         self.bypass.or(self.path.map(|destination| SendPath { destination, header: None }))
     }
 

@@ -29,7 +29,7 @@ pub fn overhead(encapsulation: Encapsulation, underlay: IpAddr, gre: &GreOptions
 /// The address that a peer's outer packets go to, and the bytes that they add.
 #[must_use]
 pub fn outer(path: &PathPeer) -> Option<(IpAddr, u16)> {
-    let to = path.plain.or_else(|| Some(path.peer.state.lock().way()?.destination))?.to.ip();
+    let to = path.plain.or_else(|| Some(path.peer.state.lock().send_path()?.destination))?.to.ip();
     Some((to, overhead(path.encapsulation, to, &path.gre) + path.relay_overhead))
 }
 

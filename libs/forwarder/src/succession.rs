@@ -67,7 +67,7 @@ pub fn make_sessions(
             for it in awaited.values_mut().filter(|it| it.due <= now).take(BURST) {
                 (it.due, it.attempts) = (now + WAITS[it.attempts], it.attempts + 1);
                 let state = &mut *it.peer.state.lock();
-                if let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut())
+                if let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut())
                     && let Some(len) = tunnel.renew(now, &mut out)
                 {
                     push(&mut batch, sockets, &out[..len], &send_path, OuterFragments::Never);

@@ -1,4 +1,4 @@
-//! The ways in which servers can read a path that reaches them as it was sent.
+//! The *readings* of a request's path: all the paths that a server could take it for, if it is forwarded without normalisation.
 //!
 //! Servers decode, trim and resolve a path in different orders, and some do it twice. So the readings are the results of
 //! any of these steps in any order.

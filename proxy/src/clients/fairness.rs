@@ -1,4 +1,4 @@
-//! Decides who gives way at a limit.
+//! Chooses the connection or request to evict when the proxy is at a limit and a new one (the *newcomer*) arrives.
 //!
 //! Ranking all users takes a pass over all of them. One ranking therefore serves every newcomer of a short period, so
 //! that a flood costs little.
@@ -112,7 +112,7 @@ impl Allocation {
     }
 }
 
-/// The users of one resource. In each of its lists, the last allocation gives way first.
+/// The clients that use one resource. In each of its lists, the last allocation is evicted first.
 #[derive(Debug, Default)]
 pub(super) struct EvictionRanking {
     made_ms: u64,

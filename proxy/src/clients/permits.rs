@@ -86,7 +86,7 @@ pub(crate) struct ConnectionPermit {
     pub(crate) is_ending: AtomicBool,
     /// The admission of its tunnel, or else of its last request to a site.
     pub(crate) last_admission: Mutex<Option<AnyAdmission>>,
-    /// Raised when it has to give way.
+    /// Raised when it is evicted.
     pub(crate) evicted: OnceSignal,
 }
 
@@ -231,7 +231,7 @@ pub(crate) struct RequestPermit {
     pub(super) spooled_bytes: AtomicU64,
     /// The task that handles it.
     task: OnceLock<Waker>,
-    /// Raised when it has to give way.
+    /// Raised when it is evicted.
     pub(crate) evicted: OnceSignal,
 }
 
@@ -248,7 +248,7 @@ impl RequestPermit {
         }
     }
 
-    /// Runs a future of that task; `None` if the request has to give way. This is cheaper than waiting for the signal.
+    /// Runs a future of that task; `None` if the request is evicted. This is cheaper than waiting for the signal.
     pub(crate) fn unless_evicted<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = Option<F::Output>> {
         poll_fn(move |context| match future.as_mut().poll(context) {
             Poll::Pending if self.evicted.is_raised() => Poll::Ready(None),

@@ -33,7 +33,7 @@ fn chosen(config: &HostConfig, definition: &EdgeDefinition) -> Vec<IpAddr> {
 }
 
 fn gateway(machine: &Machine, container: IpAddr) -> Option<EgressGateway> {
-    machine.snapshot.tables.egress.way_out(container, [203, 0, 113, 9].into()).map(|way| way.gateway)
+    machine.snapshot.tables.egress.egress_route(container, [203, 0, 113, 9].into()).map(|way| way.gateway)
 }
 
 pub(super) fn check(at: usize, config: &HostConfig, machine: &Machine) -> Result<(), Broken> {

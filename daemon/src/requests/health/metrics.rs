@@ -168,7 +168,7 @@ impl MetricsPage {
         let (hosts, containers) = self.name_state.zone.load().count();
         page.count(Metric::DnsNames, &["host"], hosts as u64);
         page.count(Metric::DnsNames, &["container"], containers as u64);
-        let learned = self.packet_path.shared.learned.figures();
+        let learned = self.packet_path.shared.learned.stats();
         page.count(Metric::DnsLearned, &[], learned.entries as u64);
         page.count(Metric::DnsLearnedEvictions, &[], learned.evicted);
         let ports = self.plumbing.read(|plumber| plumber.published()).await.map_or(0, |ports| ports.len());

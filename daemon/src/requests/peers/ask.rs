@@ -111,7 +111,7 @@ impl PeerProber {
         let asked = PeerFindings {
             peer: status.name.clone(),
             endpoint,
-            bypass: status.no_direct_path.as_ref().and_then(|_| status.way()),
+            bypass: status.no_direct_path.as_ref().and_then(|_| status.describe_path()),
             no_path: (view
                 .as_ref()
                 .filter(|it| !matches!(it.state, MemberState::Up | MemberState::Suspect) || it.bypass.is_some()))

@@ -104,8 +104,11 @@ impl PacketTracer {
     /// The member through which a local container's packet leaves the cluster.
     pub(super) fn egress_gateway(&self, packet: &TracedPacket) -> Option<HostId> {
         let snapshot = self.packet_path.shared.snapshot.load();
-        let egress =
-            snapshot.tables.egress.way_out(packet.src, packet.dst).filter(|_| snapshot.tables.is_outside(packet.dst));
+        let egress = snapshot
+            .tables
+            .egress
+            .egress_route(packet.src, packet.dst)
+            .filter(|_| snapshot.tables.is_outside(packet.dst));
         let EgressGateway::Peer(index) = egress?.gateway else { return None };
         let peer = self.peer_table.all_peers().into_iter().find(|peer| peer.index == index)?;
         if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None }
@@ -113,7 +116,7 @@ impl PacketTracer {
 
     /// Advice for a container that has no egress gateway.
     pub(super) fn gateway_advice(&self, tables: &PacketTables, src: IpAddr, dst: IpAddr) -> Option<String> {
-        let egress = tables.egress.way_out(src, dst)?;
+        let egress = tables.egress.egress_route(src, dst)?;
         let report = self.edge.report.load();
         let found = report.addresses.iter().find(|it| it.address == egress.address);
         let why = found.map_or("the rule is invalid, see `overlayctl status`", |it| &it.note);
@@ -123,7 +126,7 @@ impl PacketTracer {
 
 /// Describes the egress rule that applies to a packet, and names the peer that it goes to.
 pub(super) fn describe_egress(tables: &PacketTables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
-    let egress = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
+    let egress = tables.egress.egress_route(src, dst).filter(|_| tables.is_outside(dst))?;
     let peer = if let EgressGateway::Peer(peer) = egress.gateway {
         Some(tables.peer_name(OwnerLocation::Peer(peer)))
     } else {

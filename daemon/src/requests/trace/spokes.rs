@@ -52,7 +52,7 @@ impl PacketTracer {
         }
 
         let device = self.peer_table.all_peers().into_iter().find(|known| known.index == peer);
-        if device.is_some_and(|device| device.state.lock().way().is_some()) {
+        if device.is_some_and(|device| device.state.lock().send_path().is_some()) {
             return self.own_step("delivery", TraceOutcome::Pass, format!("to {name}, where it was last heard from"));
         }
         let permit = Some("its tunnel, switched on; `overlayctl device list` shows when it was last seen".to_owned());

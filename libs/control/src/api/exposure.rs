@@ -1,4 +1,4 @@
-//! The entry points of the cluster, what one source can reach, and the entry points that a change opens or closes.
+//! The exposure report: the entry points of the cluster, what one source can reach, and what a change opens or closes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -33,7 +33,7 @@ pub struct GatewayProxyReport {
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<UpstreamFailure>,
-    /// The growth of its counters, while somebody watches them.
+    /// Its metrics: the increase of each counter, while somebody watches them.
     pub figures: Vec<SiteStats>,
     /// The requests for a tap.
     pub lines: Vec<RequestLine>,

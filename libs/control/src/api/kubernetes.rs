@@ -1,4 +1,6 @@
-//! Kubernetes: the tables that `overlay-kubernetes` hands to the daemon of its node, and what it has to report.
+//! Kubernetes: the tables that `overlay-kubernetes` hands to the daemon of its node, and its problems and metrics.
+//!
+//! That program is the *agent* on every node. It also runs as the *issuer*, which admits nodes as members of the overlay.
 //!
 //! The tables come whole, as chunks numbered from 0, and are applied by the last chunk. Differences continue the
 //! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
@@ -47,11 +49,11 @@ requests! {
             #[serde(default)]
             kube_proxy: Option<KubeProxyMode>,
         } => changes: true; answer: KubernetesStatus,
-        /// Replaces the metrics of the agent or the issuer on the daemon's page. They stay there for 30 seconds.
+        /// Replaces the metrics of the agent or the issuer on the daemon's metrics endpoint. They stay there for 30 seconds.
         Figures(metrics: ProgramMetrics) => changes: true; answer: Done,
         /// The active tables.
         Status => changes: false; answer: KubernetesStatus,
-        /// Judges the flows of the last hour under changed policies.
+        /// A dry run: judges the flows of the last hour under changed policies.
         Try(request: DryRunRequest) => changes: false; answer: DryRunResult,
     }
 }
@@ -122,7 +124,7 @@ pub struct NetworkPolicyStatus {
     pub network_policies: u64,
     /// How many ClusterNetworkPolicies there are.
     pub cluster_network_policies: u64,
-    /// How many of both kinds are on audit.
+    /// How many of both kinds are in audit mode.
     pub audited: u64,
     /// How many pods of this node are attached and have labels.
     pub own_pods: u64,

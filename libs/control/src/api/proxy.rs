@@ -1,4 +1,8 @@
-//! The conversation between `overlay-proxy` and its daemon: tables one way, and reports the other.
+//! The control-socket messages between `overlay-proxy` and its daemon: the proxy polls for its tables, and reports its state.
+//!
+//! A *proxy* is defined once, under a name, and runs as one process on each of its hosts. Those processes are each other's *peers*.
+//! The *inner authority* is the CA that a proxy creates for site names in the overlay's domain. A *local authority* is the same for
+//! one of its `local_domains`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,9 +18,9 @@ use crate::time::Timestamp;
 
 /// The proxy's user, and the name of its endpoint and its network namespace.
 pub const PROXY_NAME: &str = "overlay-proxy";
-/// The upper bounds of the times until an answer begins, in milliseconds. One more bucket has the rest.
+/// The upper bounds of the histogram of the time to first byte, in milliseconds. One more bucket has the rest.
 pub const WAIT_BOUNDS_MS: [u64; 11] = [1, 2, 5, 10, 25, 50, 100, 250, 1000, 2500, 10_000];
-/// The server name of the streams that carry packets over TCP.
+/// The server name of gossip's streams, the WebSockets that carry packets between hosts where UDP is blocked.
 pub const STREAM_NAME: &str = "stream.overlay.internal";
 /// The file beside the control socket that exists while the host should run a proxy. The daemon has no right to start a service, so
 /// `overlay-proxy.path` watches it.
@@ -41,7 +45,8 @@ requests! {
             /// The name.
             host: String,
         } => changes: true; answer: Vec<IpAddr>,
-        /// The same for a server that shows no certificate. Where members can answer for the name, only trusted ones count.
+        /// Resolves a server that the proxy will call without verifying a certificate. If the name leads to instances in the
+        /// overlay, which any member could register, only those on trusted hosts are returned.
         Locate {
             /// The name or address.
             host: String,
@@ -65,7 +70,7 @@ pub struct SiteText {
     pub name: String,
     /// Its definition.
     pub text: String,
-    /// A description of the instances that may serve it. Sites with the same scope share their pools.
+    /// A key that stands for the limits on which instances may serve it. Sites with the same scope share their pools.
     pub scope: String,
 }
 
@@ -124,17 +129,17 @@ pub struct ProxyPeer {
     pub needs_old_authority: bool,
 }
 
-/// The devices and containers that the `visitors` of sites name.
+/// The devices and containers on the sites' allow-lists (the key `visitors`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListedClients {
     /// The addresses that each entry stands for, other than a range.
     pub members: BTreeMap<VisitorEntry, BTreeSet<IpAddr>>,
-    /// The instances from which the policy keeps a client.
+    /// For each client, the instances that the policy forbids it to reach.
     pub denied: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
 }
 
-/// Devices that a proxy may lead to the same instances.
+/// Devices (laptops and phones) whose requests a proxy may forward to the same instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceGroup {
     /// The devices' addresses.
@@ -159,7 +164,7 @@ pub struct ProxyTables {
     pub domain: String,
     /// The name and definition of the proxy that this host is to run.
     pub proxy: Option<(String, String)>,
-    /// Its sites; absent if the proxy has them.
+    /// Its sites; absent if the proxy already has this revision of them.
     pub sites: Option<Vec<SiteText>>,
     /// The instances, by [`pool_key`].
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
@@ -170,7 +175,7 @@ pub struct ProxyTables {
     /// All devices, grouped by the instances that they may reach.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceGroup>,
-    /// The clients on the sites' lists; absent if no site has one.
+    /// The clients on the sites' allow-lists; absent if no site has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listed: Option<ListedClients>,
     /// All hosts of the proxy, this one included.
@@ -178,15 +183,16 @@ pub struct ProxyTables {
     /// The sites for which another of its hosts has a certificate file.
     pub certified_elsewhere: BTreeSet<String>,
     /// The delegations whose sites may use ACME, each with the names that are claimed under it.
+    /// A delegation permits containers to claim site names through their labels.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub delegations: BTreeMap<String, BTreeSet<String>>,
-    /// The hosts whose instances may be its collector of spans.
+    /// The hosts whose instances may be its OTLP collector for tracing spans.
     pub collector_hosts: Option<Vec<String>>,
-    /// The ids of revoked hosts, without those that were retired.
+    /// The ids of revoked hosts, without those that were retired: removed in good order, so that the keys they had stay in use.
     pub revoked: BTreeSet<String>,
-    /// The daemon's listener for streams.
+    /// The daemon's listener for the streams that arrive under [`STREAM_NAME`].
     pub streams: Option<SocketAddr>,
-    /// Whether somebody waits for its requests.
+    /// Whether somebody is watching its requests live, with `tap`.
     pub is_tapped: bool,
 }
 
@@ -240,7 +246,7 @@ pub struct ProxyHost {
     pub name: String,
     /// The state of its proxy.
     pub state: ProxyRunState,
-    /// The addresses from which that calls instances.
+    /// The addresses from which its proxy connects to instances.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -255,7 +261,7 @@ pub struct UpstreamFailure {
     pub service: String,
     /// One of the instances that fail, as `ID on HOST`.
     pub instance: String,
-    /// Its address, which is unspecified for a server of keys.
+    /// Its address, which is unspecified for a JWKS server.
     pub address: SocketAddr,
     /// The number of further instances that fail.
     pub more: usize,
@@ -314,7 +320,7 @@ pub struct ProxyState {
     pub key: String,
     /// Its certificates.
     pub certificates: Vec<CertificateState>,
-    /// The names that further certificate files cover, each with only its expiry, in Unix seconds.
+    /// The names that its other certificate files cover, beyond `certificates`, each with only its expiry, in Unix seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub further_files: BTreeMap<String, u64>,
     /// The number of certificates for which neither list has space.
@@ -327,16 +333,16 @@ pub struct ProxyState {
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<UpstreamFailure>,
-    /// The fingerprints of the devices that it confines. The packet filter keeps all others away from it.
+    /// The fingerprints of the devices that it restricts to their permitted instances. The packet filter keeps all others away from it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub devices: BTreeSet<u64>,
-    /// The hosts that may have had the keys which it shares, former ones included.
+    /// The hosts that may have had the private keys that it shares with its peers, former ones included.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub key_holders: BTreeSet<HostId>,
 }
 
 impl ProxyState {
-    /// The most key owners that one proxy reports.
+    /// The most entries of `key_holders` that one proxy reports.
     pub const MAX_KEY_HOLDERS: usize = 256;
 }
 
@@ -348,7 +354,7 @@ pub struct ProxyReport {
     pub state: Option<(ProxyState, Vec<Problem>)>,
     /// The connections of clients; absent from a process that has been replaced and only finishes its requests.
     pub connections: Option<u32>,
-    /// The growth of its counters since its last report.
+    /// Its metrics: the increase of each counter since its last report.
     pub figures: Vec<SiteStats>,
     /// The requests for a tap.
     pub lines: Vec<RequestLine>,
@@ -366,7 +372,7 @@ pub struct SiteStats {
     pub service: String,
     /// The answers with 1xx to 5xx.
     pub statuses: [u64; 5],
-    /// The answers by [`WAIT_BOUNDS_MS`].
+    /// The histogram of the time to first byte, with the buckets of [`WAIT_BOUNDS_MS`].
     pub waits: [u64; WAIT_BOUNDS_MS.len() + 1],
     /// The sum of those times.
     pub wait_us: u64,
@@ -456,7 +462,7 @@ pub struct RequestLine {
     /// The rule of the policy that has refused it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused_by: Option<String>,
-    /// The rule on audit that would have refused it.
+    /// The rule in audit mode that would have refused it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audited_by: Option<String>,
 }

@@ -146,7 +146,7 @@ requests! {
         DomainTest(request: crate::api::DomainTest) => changes: false; answer: PolicyTestResult,
         /// The path of a packet, on this host and on the other.
         Trace(request: TraceRequest) => changes: request.send; answer: Box<Trace> as Trace,
-        /// What is open.
+        /// The exposure report: the cluster's entry points, and who can use them.
         Exposure(request: ExposureRequest) => changes: request.is_change(),
         /// Carries out a request for which [`Request::can_be_assessed`] holds, and says which entry points it opens and closes.
         Assess {

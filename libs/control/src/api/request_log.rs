@@ -16,7 +16,7 @@ const TAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The counters of proxies, and their latest requests while somebody taps them.
 #[derive(Debug, Default)]
 pub struct RequestLog {
-    /// The counters, by site and service.
+    /// The metrics, by site and service.
     pub figures: BTreeMap<(String, String), SiteStats>,
     lines: VecDeque<RequestLine>,
     /// The number of all requests for a tap so far, the lost ones included.
@@ -26,7 +26,7 @@ pub struct RequestLog {
 
 impl RequestLog {
     /// Adds to the counters. Those that have no room count under an empty site.
-    pub fn add_figures(&mut self, stats: &[SiteStats]) {
+    pub fn add_stats(&mut self, stats: &[SiteStats]) {
         for more in stats.iter().filter(|it| it.site.len() + it.service.len() < 512) {
             let key = (more.site.clone(), more.service.clone());
             let has_capacity = self.figures.len() < MAX_SERIES || self.figures.contains_key(&key);

@@ -13,7 +13,8 @@ pub trait RequestRow {
 
 /// Declares an enum of requests. Each variant ends in `=> changes: EXPRESSION; answer: TYPE`.
 ///
-/// The expression becomes the variant's arm of `is_change`, so a request cannot be added without deciding who may send it.
+/// The expression says whether the request needs write access.
+/// It becomes the variant's arm of `is_change`, so a request cannot be added without deciding who may send it.
 /// It sees the variant's fields by reference. A tuple variant names its one field for that purpose, as in
 /// `Trace(request: TraceRequest) => changes: request.send`; the name is not serialised.
 ///

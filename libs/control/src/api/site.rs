@@ -111,7 +111,7 @@ pub struct SiteInfo {
     /// Whether only clients inside the overlay reach it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_private: bool,
-    /// Who may open it; everybody if empty.
+    /// Its allow-list of clients; everybody if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub visitors: Vec<String>,
 }

@@ -153,7 +153,7 @@ impl PeerStatus {
 
     /// The path to it in a few words: its endpoint, `via h1`, or `tcp 192.0.2.1:443`.
     #[must_use]
-    pub fn way(&self) -> Option<String> {
+    pub fn describe_path(&self) -> Option<String> {
         match (&self.relay, self.over_tcp) {
             (Some(relay), _) => Some(format!("via {relay}")),
             (None, true) => Some(self.endpoint.as_ref().map_or_else(|| "tcp".to_owned(), |at| format!("tcp {at}"))),

@@ -66,7 +66,7 @@ pub fn kernel_may_carry(tables: &PacketTables, tuple: &FlowTuple) -> Option<Flow
     };
     let peer = |origin| if let PacketOrigin::Peer(peer) = origin { Some(peer) } else { None::<PeerIndex> };
     let is_limited = tables.rates.concerns((tuple.src, tuple.dst), (peer(origins[0]), peer(origins[1])));
-    let is_diverted = tables.egress.way_out(tuple.src, tuple.dst).is_some() && tables.is_outside(tuple.dst);
+    let is_diverted = tables.egress.egress_route(tuple.src, tuple.dst).is_some() && tables.is_outside(tuple.dst);
     (decision.allows() && decision.missing().is_none() && !is_logged && !is_limited && !is_diverted).then_some(origins)
 }
 

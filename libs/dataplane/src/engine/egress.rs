@@ -42,7 +42,7 @@ pub(super) fn path(
         };
         return (egress.leaves_through(container, gateway) && (is_later || is_reply())).then(|| path(exit));
     }
-    let gateway = egress.way_out(container, headers.dst).map(|route| route.gateway);
+    let gateway = egress.egress_route(container, headers.dst).map(|route| route.gateway);
     match (origin, owner) {
         (PacketOrigin::Peer(peer), OwnerLocation::Peer(host)) if peer == host => {
             (gateway? == EgressGateway::Here).then(|| path(PathExit::Tun))

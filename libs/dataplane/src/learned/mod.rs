@@ -317,7 +317,7 @@ impl LearnedTable {
     /// called at least every half minute.
     pub fn sweep(&self, conntrack: &Conntrack, now: Instant) {
         let time = self.advance(now);
-        if self.figures().entries > 0 {
+        if self.stats().entries > 0 {
             conntrack.visit_flows(now, |flow| {
                 if let Some(shard) = self.scope.read().by_address.get(&flow.tuple.src) {
                     shard.lock().names.note_flow(flow.tuple.dst, time);
@@ -335,7 +335,7 @@ impl LearnedTable {
 
     /// The table's size and counters.
     #[must_use]
-    pub fn figures(&self) -> LearnedStats {
+    pub fn stats(&self) -> LearnedStats {
         let entries = self.scope.read().pods.values().map(|shard| shard.lock().names.len()).sum();
         LearnedStats { entries, learned: self.learned.load(Relaxed), evicted: self.evicted.load(Relaxed) }
     }

@@ -189,7 +189,7 @@ fn other_servers_other_ports_and_unasked_answers_teach_nothing() {
     node.pass(udp((DNS, 53), (POD, 4001), &answer));
     node.pass(udp((POD, 4001), (DNS, 53), b"question"));
     node.pass(udp((DNS, 53), (POD, 4001), &answer));
-    assert_eq!(node.table.figures().entries, 0);
+    assert_eq!(node.table.stats().entries, 0);
     node.tell(&answer);
     assert_eq!(node.names(WEB), ["web.example"]);
     node.table.set_dns(TrustedDns::default());
@@ -209,7 +209,7 @@ fn chain_in_any_order_gives_its_addresses_to_all_its_names_and_other_records_are
     ];
     node.tell(&response("web.example", &records));
     assert_eq!(node.names(WEB), ["edge.cdn", "middle.cdn", "web.example"]);
-    assert_eq!(node.table.figures(), LearnedStats { entries: 3, learned: 3, evicted: 0 });
+    assert_eq!(node.table.stats(), LearnedStats { entries: 3, learned: 3, evicted: 0 });
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn loops_errors_queries_and_other_sections_teach_nothing() {
         edits.iter().for_each(|(at, byte)| answer[*at] = *byte);
         node.tell(&answer);
     }
-    assert_eq!(node.table.figures().entries, 0);
+    assert_eq!(node.table.stats().entries, 0);
 }
 
 #[test]
@@ -260,12 +260,12 @@ fn expired_entry_stays_for_an_hour_and_as_long_as_a_flow_lives() {
     node.connect(5000, (WEB, 443));
     node.pass(tcp((POD, 5000), (WEB, 443), 1, ACK, &[]).into_iter().enumerate().map(acknowledging).collect());
     node.wait(GRACE + RETENTION);
-    assert_eq!(node.table.figures().entries, 2);
+    assert_eq!(node.table.stats().entries, 2);
     node.wait(RETENTION);
     assert_eq!([node.names(WEB).len(), node.names("192.0.2.2").len()], [1, 0]);
     node.engine.kill(&ConntrackSelector::default());
     node.wait(Duration::from_secs(60));
-    assert_eq!(node.table.figures().entries, 0);
+    assert_eq!(node.table.stats().entries, 0);
 }
 
 /// Makes a segment over IPv4 acknowledge the SYN-ACK.
@@ -296,7 +296,7 @@ fn flood_evicts_neither_named_nor_used_entries_nor_those_of_another_pod() {
     node.flood("flood.test", 2 * MAX_POD_ENTRIES);
     assert_eq!([WEB, "192.0.2.2", "192.0.2.3"].map(|address| node.names(address).len()), [1, 1, 0]);
     assert_eq!(node.names_of(NEIGHBOUR, WEB, FlowAge::New), ["idle.test"]);
-    let LearnedStats { entries, learned, evicted } = node.table.figures();
+    let LearnedStats { entries, learned, evicted } = node.table.stats();
     assert!(entries <= MAX_POD_ENTRIES + 1 && learned - evicted == entries as u64, "{entries} {learned} {evicted}");
 }
 
@@ -319,7 +319,7 @@ fn names_of_one_address_are_bounded_and_the_latest_is_in_force() {
         node.tell(&simple(&name, WEB));
         let names = node.names_of(POD, WEB, FlowAge::New);
         assert!(names.contains(&name) && names.len() <= MAX_NAMES);
-        assert_eq!(node.table.figures().entries, names.len());
+        assert_eq!(node.table.stats().entries, names.len());
     }
 }
 
@@ -330,9 +330,9 @@ fn pair_beyond_the_share_of_a_pod_evicts_others() {
         let others = (1..pods).map(|number: usize| pod(&number.to_string(), &[]));
         node.table.set_pods(others.chain([pod("one", &[POD, POD_V6])]).collect());
         node.flood("test", share);
-        assert_eq!(node.table.figures().entries, share, "{pods} pods");
+        assert_eq!(node.table.stats().entries, share, "{pods} pods");
         node.tell(&simple("last.test", WEB));
-        assert!(node.table.figures().entries <= share, "{pods} pods");
+        assert!(node.table.stats().entries <= share, "{pods} pods");
         assert_eq!(node.names(WEB), ["last.test"]);
     }
 }
@@ -344,7 +344,7 @@ fn more_pods_shrink_each_share() {
     let others = (0..255).map(|number| pod(&number.to_string(), &[]));
     node.table.set_pods(others.chain([pod("one", &[POD, POD_V6])]).collect());
     node.wait(Duration::ZERO);
-    assert!((1..=MAX_ENTRIES / 256).contains(&node.table.figures().entries));
+    assert!((1..=MAX_ENTRIES / 256).contains(&node.table.stats().entries));
 }
 
 #[test]
@@ -426,7 +426,7 @@ proptest! {
             node.send(5000, range.start, if range.end == stream.len() { ACK | FIN } else { ACK }, &stream[range.clone()]);
             has_come[range].fill(true);
             let readable = has_come.iter().take_while(|it| **it).count() / (stream.len() / 3);
-            prop_assert_eq!(node.table.figures().entries, readable);
+            prop_assert_eq!(node.table.stats().entries, readable);
         }
         prop_assert_eq!(node.held(), (0, 0));
     }

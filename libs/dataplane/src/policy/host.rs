@@ -30,7 +30,7 @@ pub enum HostDirection {
 }
 
 impl HostDirection {
-    /// Both ways.
+    /// Both directions.
     pub const ALL: [Self; 2] = [Self::ToHost, Self::ToContainer];
 }
 
@@ -342,7 +342,7 @@ impl HostPolicy {
         Self { default: DefaultPolicy::Deny, ..Self::default() }
     }
 
-    /// The rules for flows of one way, first match first.
+    /// The rules for flows in one direction, first match first.
     #[must_use]
     pub fn rules(&self, direction: HostDirection) -> &[HostRule] {
         match direction {

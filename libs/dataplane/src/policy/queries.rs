@@ -1,6 +1,6 @@
 //! The decision on a container's DNS query for an outside name. The server, `trace`, `policy test` and `policy try` all ask here.
 //!
-//! A query is a way out, so a container that may reach only some domains, or nothing at all, gets no other answers. One that rules
+//! A query can carry data out, so a container that may reach only some domains, or nothing at all, gets no other answers. One that rules
 //! allow some addresses keeps its answers, because it may know those addresses by name.
 
 use std::net::IpAddr;

@@ -157,7 +157,7 @@ impl SitesFeature {
             self.reported_state = bounded(state.clone());
         }
 
-        self.supervisor.requests.add_figures(&report.figures);
+        self.supervisor.requests.add_stats(&report.figures);
         self.supervisor.handle_report(PROXY_NAME, &[], report)
     }
 

@@ -76,7 +76,7 @@ impl PairMetrics {
     }
 
     /// The counters of each pair, with the client in place of the site.
-    pub fn figures(&self) -> impl Iterator<Item = SiteStats> {
+    pub fn stats(&self) -> impl Iterator<Item = SiteStats> {
         self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.metrics(client)))
     }
 }
@@ -96,11 +96,11 @@ mod tests {
         let (mut pairs, start) = (PairMetrics::default(), Instant::now());
         (0..MAX_PAIRS + 5).for_each(|client| pairs.add(&request(client, "api"), start));
         pairs.add(&request(0, "api"), start + RETENTION / 2);
-        let beyond = pairs.figures().find(|it| it.site.is_empty()).map(|it| it.statuses[1]);
+        let beyond = pairs.stats().find(|it| it.site.is_empty()).map(|it| it.statuses[1]);
         assert_eq!((pairs.count, beyond), (MAX_PAIRS + 1, Some(5)));
         pairs.handle_timeout(start + RETENTION);
         let mut twice = request(0, "api");
         twice.add(&request(0, "api"));
-        assert_eq!((pairs.count, pairs.figures().collect::<Vec<_>>()), (1, vec![twice]));
+        assert_eq!((pairs.count, pairs.stats().collect::<Vec<_>>()), (1, vec![twice]));
     }
 }

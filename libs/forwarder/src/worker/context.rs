@@ -56,7 +56,7 @@ impl LockedPeer<'_> {
         if !self.usable {
             return None;
         }
-        Some(SendPlan { path: self.state.way()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
+        Some(SendPlan { path: self.state.send_path()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
     }
 
     /// `None` unless the flow's lane has a session of its own.

@@ -42,7 +42,7 @@ pub fn answers(bytes: &[u8]) {
             now,
         );
     }
-    let (saved, entries) = (table.save(), table.figures().entries);
+    let (saved, entries) = (table.save(), table.stats().entries);
     assert!(entries <= MAX_POD_ENTRIES);
     assert_eq!(saved.values().map(Vec::len).sum::<usize>(), entries);
     let restored = LearnedTable::new(now, Duration::ZERO);

@@ -1,4 +1,5 @@
-//! The ways in which an object names a RoutePolicy of its namespace that it must not be served without.
+//! Finds the RoutePolicies that an object *demands*: those of its namespace that it names in an annotation or a filter, and must not
+//! be served without.
 
 use std::collections::{BTreeMap, BTreeSet};
 

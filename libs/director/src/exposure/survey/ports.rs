@@ -69,7 +69,7 @@ impl ClusterModel<'_> {
         Some(SampleVerdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
     }
 
-    /// The verdicts on the ways by which a source inside the overlay can call a port.
+    /// The verdicts on the paths by which a source inside the overlay can call a port.
     fn judge_port_inside(
         &self,
         hosted: &HostedPort,

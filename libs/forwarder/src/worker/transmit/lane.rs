@@ -53,7 +53,7 @@ impl AesLane {
     ) -> Option<SealInputs> {
         let state = &mut *locked.state;
         state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_wanted())?;
-        let mut path = state.way()?;
+        let mut path = state.send_path()?;
         path.destination.tos = ecn::encapsulate(tos);
         let (count, longest) = (outgoing.count() as u32, outgoing.longest().next_multiple_of(PADDING));
         let load = ReservationRequest {
