@@ -97,7 +97,7 @@ fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(BlockedClients, Stri
     let mut found: Option<(BlockedClients, String)> = None;
     for table in tables(ruleset).iter().filter(|table| table.name != "firewalld") {
         for (chain, _) in table.chains_at("input") {
-            let verdicts = table.fates(chain, &packet);
+            let verdicts = table.udp_verdicts(chain, &packet);
             if !verdicts.accepted || verdicts.dropped {
                 let closed = if verdicts.accepted { BlockedClients::ToSome } else { BlockedClients::ToAll };
                 found = found.max(Some((closed, format!("{} {} {chain}", table.family, table.name))));

@@ -1,4 +1,4 @@
-//! Shares the proxy's room for connections, requests and memory among its clients.
+//! Shares the proxy's capacity for connections, requests and memory among its clients.
 //!
 //! While there is capacity, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
 //! client that has more than it has. Only a newcomer that is itself among the largest users is refused.

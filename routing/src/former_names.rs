@@ -63,3 +63,19 @@ pub(crate) mod rib {
 pub(crate) mod root {
     pub use crate::address_labels as identities;
 }
+
+impl crate::gossip::Gossip {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn wanted_streams(&self) -> &[crate::gossip::StreamTarget] {
+        self.desired_streams()
+    }
+}
+
+impl crate::membership::Issuer {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn room(&self) -> u64 {
+        self.remaining_capacity()
+    }
+}

@@ -200,3 +200,11 @@ pub(crate) mod service {
         ServiceDefinition as Definition, SessionAffinity as Affinity, TimeSpan as Span, TimeSpanError as SpanError,
     };
 }
+
+impl crate::policy::recorded::RecordedOutcome {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_wanted(self) -> bool {
+        self.should_be_allowed()
+    }
+}

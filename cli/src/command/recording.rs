@@ -301,8 +301,8 @@ pub(super) fn report(
     nothing: &str,
 ) -> CliResult {
     let ReplayReport { mut changed, unknown } = replay;
-    changed.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
-    let breaks = changed.iter().filter(|it| it.fate.is_wanted()).count();
+    changed.sort_by_key(|it| (it.effect, !it.fate.should_be_allowed()));
+    let breaks = changed.iter().filter(|it| it.fate.should_be_allowed()).count();
     let is_known = unknown.is_empty() && fetched.gaps.is_empty();
 
     let (mut table, mut flows) = (TextTable::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());

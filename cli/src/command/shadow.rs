@@ -41,7 +41,7 @@ pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> C
     context.call(call::cluster_policy::Shadow { text: None })?;
 
     context.output.flush()?;
-    let breaks = replay.changed.iter().filter(|flow| flow.fate.is_wanted()).count();
+    let breaks = replay.changed.iter().filter(|flow| flow.fate.should_be_allowed()).count();
     if breaks > 0 {
         context.output.warn(&format!("working flows that are refused from now on: {breaks}"));
     }

@@ -25,9 +25,9 @@ pub(super) fn configure(gossip: &mut Gossip, table: &StreamTable, config: &Confi
 
 pub(super) fn request_streams(gossip: &Gossip, table: &StreamTable) {
     table.orders.send_if_modified(|StreamOrders { targets, .. }| {
-        let has_changed = targets != gossip.wanted_streams();
+        let has_changed = targets != gossip.desired_streams();
         if has_changed {
-            *targets = gossip.wanted_streams().to_vec();
+            *targets = gossip.desired_streams().to_vec();
         }
         has_changed
     });

@@ -155,7 +155,7 @@ fn describe_rules(
     let (tuple, FlowDecision { decision, list, .. }) = (&flow.tuple, flow.fate);
     let earlier = |is_closed: bool| {
         let passage = pod_policy?.judge(tuple, FlowAge::New);
-        (passage.obstacle().is_some() == is_closed).then_some(pod_policy?.passage_words(tuple, &passage))
+        (passage.obstacle().is_some() == is_closed).then_some(pod_policy?.describe_verdicts(tuple, &passage))
     };
     let texts = match decision.by {
         DecidedBy::Rule(place) if list != tables.policy.list() => {

@@ -157,7 +157,11 @@ impl FlowRecorder {
             self.with_describer(&mut state, kind, |recording, describer| {
                 recording.coverage_mut().missed += lost;
                 for batch in batches {
-                    recording.handle_sightings(batch, |tuple| describer.describe(tuple, FlowAge::New), Instant::now());
+                    recording.handle_flow_events(
+                        batch,
+                        |tuple| describer.describe(tuple, FlowAge::New),
+                        Instant::now(),
+                    );
                 }
 
                 for lookup in lookups {
@@ -226,7 +230,7 @@ impl FlowRecorder {
         let recorded = findings.recording.as_ref()?.recorded().clone();
         let (since, rules) = (recorded.coverage.since, self.shadow_rules()?);
         let mut lines = history::findings(&[HostRecording { host: String::new(), recorded }], &rules);
-        lines.sort_by_key(|line| !line.fate.is_wanted());
+        lines.sort_by_key(|line| !line.fate.should_be_allowed());
 
         let shown = lines.iter().take(MAX_SHOWN).map(|it| json!({ "from": it.from, "to": it.to, "traffic": it.traffic, "count": it.count.max(1), "why": it.why }));
         let more = lines.len().saturating_sub(MAX_SHOWN);

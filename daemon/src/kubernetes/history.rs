@@ -72,7 +72,7 @@ impl HistoryTask {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut had_pod_policy, mut has_flow_events) = (false, false);
         loop {
-            let has_pod_policy = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
+            let has_pod_policy = self.packet_path.shared.snapshot.load().tables.policy.pod_policy().is_some();
             if has_pod_policy || had_pod_policy || has_flow_events {
                 self.step(ScanMode::WhenDue).await;
             }
@@ -116,18 +116,18 @@ impl HistoryTask {
         self.flow_watch.record(&batches, lost, &snapshot.tables);
         self.flow_watch.record_refusals(&lookups, &snapshot.tables);
         self.recorder.handle_flow_events(&batches, lost + lost_lookups, &lookups);
-        let Some(pod_policy) = snapshot.tables.policy.gates() else {
+        let Some(pod_policy) = snapshot.tables.policy.pod_policy() else {
             *observer = None;
             return false;
         };
         let observer = observer.get_or_insert_with(|| FlowObserver::new(now));
-        batches.iter().for_each(|batch| observer.handle_sightings(batch, pod_policy, now));
+        batches.iter().for_each(|batch| observer.handle_flow_events(batch, pod_policy, now));
         observer.handle_missed(lost, now);
         if scan == ScanMode::Now {
             observer.scan(&snapshot.tables, conntrack, now);
         }
         observer.handle_timeout(&snapshot.tables, conntrack, now);
-        let needed = observer.poll_wanted(now);
+        let needed = observer.poll_pod_queries(now);
         if !needed.is_empty() {
             // If the director is busy, they are asked for again later.
             let _ = self.director.changes.try_send(DirectorRequest::AskPods(needed));

@@ -192,7 +192,7 @@ impl IssuerTask {
     fn publish(&self) {
         let view = self.issuer.as_ref().map(|issuer| IssuerView {
             exports: issuer.exports(),
-            capacity: issuer.room(),
+            capacity: issuer.remaining_capacity(),
             issued: issuer.issued().cloned().collect(),
             tokens: issuer.tokens(),
             tokens_in_use: issuer.tokens_in_use(),

@@ -62,7 +62,7 @@ impl MeshNamer<'_> {
 
     /// A pod's namespace and name, from the API server or else from its container engine. A pod can set neither.
     fn pod(&self, address: IpAddr) -> Option<(String, String)> {
-        let known = self.tables.policy.gates().and_then(|pod_policy| pod_policy.pod(address));
+        let known = self.tables.policy.pod_policy().and_then(|pod_policy| pod_policy.pod(address));
         known.map(|pod| (pod.namespace.clone(), pod_name_label(&pod.name))).or_else(|| {
             let labels = self.identities.labels(address)?;
             Some((labels.get(POD_NAMESPACE_LABEL)?.clone(), labels.get(POD_NAME_LABEL)?.clone()))

@@ -91,7 +91,7 @@ impl EndpointRequests {
     async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
         let kernel = self.policy_barrier.apply(DirectorRequest::Labels).await?;
         let snapshot = self.policy_barrier.packet_path.shared.snapshot.load();
-        let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
+        let pod_policy = snapshot.tables.policy.pod_policy().filter(|pod_policy| !pod_policy.policies().is_empty());
         if kernel == KernelPolicyState::Refused && pod_policy.is_some() && lease.pod_uid.is_some() {
             return Err(ApiError::new(
                 Code::NotReady,

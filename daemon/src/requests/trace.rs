@@ -630,7 +630,7 @@ impl PacketTracer {
                 Ok(Ok(Some(answer))) => {
                     let mut path = answer::parse(&name, answer);
                     let snapshot = self.packet_path.shared.snapshot.load();
-                    if let Some((last, pod_policy)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
+                    if let Some((last, pod_policy)) = path.last_mut().zip(snapshot.tables.policy.pod_policy()) {
                         pod_policy::advise_on_remote(last, pod_policy, packet);
                     }
                     return (path, None);

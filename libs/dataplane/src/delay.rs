@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 
 /// A gap this long between packets means that the queue was empty, however long they waited: the processor was busy
 /// elsewhere.
-const PAUSE: Duration = Duration::from_millis(5);
+const EMPTY_GAP: Duration = Duration::from_millis(5);
 
 /// Limits signals to one every 2.5 ms: the interval divided by the square root of this. The RFC has no limit, but the
 /// queue may be full of datagrams from strangers who never slow down, and peers' packets would pay for that.
@@ -24,16 +24,16 @@ const MAX_SIGNALS: u32 = 64;
 #[derive(Clone, Debug, Default)]
 pub struct QueueDelay {
     /// When the queue will count as standing, unless a packet waits less than the target before then.
-    stands_at: Option<Instant>,
+    standing_at: Option<Instant>,
     /// When the next signal is due, while there is a standing queue.
-    next: Option<Instant>,
+    next_signal: Option<Instant>,
     /// When the last signal was sent, and how many were sent since the standing queue formed.
-    last: Option<Instant>,
+    last_signal: Option<Instant>,
     count: u32,
     /// `count` when the standing queue formed.
-    first: u32,
+    initial_count: u32,
     /// When the last packet came out of the queue.
-    seen: Option<Instant>,
+    last_dequeue: Option<Instant>,
 }
 
 impl QueueDelay {
@@ -42,50 +42,53 @@ impl QueueDelay {
     #[inline]
     #[must_use]
     pub fn is_overloaded(&self, waited: Duration, now: Instant) -> bool {
-        waited >= TARGET && self.has_stood(now)
+        waited >= TARGET && self.was_standing_recently(now)
     }
 
-    fn has_stood(&self, now: Instant) -> bool {
-        self.last.is_some_and(|last| now.saturating_duration_since(last) < 16 * INTERVAL)
+    fn was_standing_recently(&self, now: Instant) -> bool {
+        self.last_signal.is_some_and(|last_signal| now.saturating_duration_since(last_signal) < 16 * INTERVAL)
     }
 
     /// Records how long a packet waited, and returns whether to signal congestion with this packet or the next large one: by an ECN
     /// mark, or by a drop if the sender does not support ECN (RFC 3168).
     #[inline]
     pub fn should_mark(&mut self, waited: Duration, now: Instant) -> bool {
-        let was_empty = self.seen.replace(now).is_none_or(|seen| now.saturating_duration_since(seen) > PAUSE);
+        let was_empty = self
+            .last_dequeue
+            .replace(now)
+            .is_none_or(|last_dequeue| now.saturating_duration_since(last_dequeue) > EMPTY_GAP);
         if waited < TARGET || was_empty {
-            (self.stands_at, self.next) = (None, None);
+            (self.standing_at, self.next_signal) = (None, None);
             return false;
         }
-        self.waited_long(now)
+        self.handle_long_wait(now)
     }
 
-    fn waited_long(&mut self, now: Instant) -> bool {
-        let stands_at = *self.stands_at.get_or_insert(now + INTERVAL);
-        if now < stands_at {
+    fn handle_long_wait(&mut self, now: Instant) -> bool {
+        let standing_at = *self.standing_at.get_or_insert(now + INTERVAL);
+        if now < standing_at {
             return false;
         }
-        match self.next {
-            Some(next) if now < next => return false,
-            Some(next) => {
+        match self.next_signal {
+            Some(next_signal) if now < next_signal => return false,
+            Some(next_signal) => {
                 self.count = (self.count + 1).min(MAX_SIGNALS);
-                self.next = Some(next + self.pause());
+                self.next_signal = Some(next_signal + self.signal_interval());
             }
             None => {
                 // If there was a standing queue recently, resume at nearly the previous signal rate (section 5.4).
-                let since = self.count - self.first;
-                self.count = if self.has_stood(now) && since > 1 { since } else { 1 };
-                self.first = self.count;
-                self.next = Some(now + self.pause());
+                let since = self.count - self.initial_count;
+                self.count = if self.was_standing_recently(now) && since > 1 { since } else { 1 };
+                self.initial_count = self.count;
+                self.next_signal = Some(now + self.signal_interval());
             }
         }
-        self.last = Some(now);
+        self.last_signal = Some(now);
         true
     }
 
     /// The time until the next signal. It shrinks with the square root of the count, to match how TCP's rate responds.
-    fn pause(&self) -> Duration {
+    fn signal_interval(&self) -> Duration {
         INTERVAL.div_f64(f64::from(self.count).sqrt())
     }
 }
@@ -119,7 +122,7 @@ mod tests {
     fn few_packets_that_each_waited_are_no_queue() {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
         for _ in 0..1000 {
-            now += 2 * PAUSE;
+            now += 2 * EMPTY_GAP;
             assert!(!delay.should_mark(50 * TARGET, now) && !delay.is_overloaded(50 * TARGET, now));
         }
     }

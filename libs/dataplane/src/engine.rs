@@ -195,7 +195,7 @@ impl Engine {
     }
 
     /// Counts packets that had to be deferred and found the queue full.
-    pub fn count_no_room(&mut self, segments: u32) {
+    pub fn count_queue_full(&mut self, segments: u32) {
         self.counters.count_drop(DropReason::RateLimit, segments);
     }
 
@@ -498,14 +498,14 @@ impl Engine {
 
     /// Takes the new flows and the drops, once they are due.
     #[inline]
-    pub fn take_sightings(&mut self, now: Instant) -> Option<FlowEventBatch> {
+    pub fn take_flow_events(&mut self, now: Instant) -> Option<FlowEventBatch> {
         self.log.flow_events.take(now)
     }
 
-    /// The time at which [`Engine::take_sightings`] will return a batch.
+    /// The time at which [`Engine::take_flow_events`] will return a batch.
     #[inline]
     #[must_use]
-    pub fn sightings_due_at(&self) -> Option<Instant> {
+    pub fn flow_events_due_at(&self) -> Option<Instant> {
         self.log.flow_events.due_at()
     }
 
@@ -573,7 +573,7 @@ pub fn trace_packet(
     now: Instant,
 ) -> (Verdict, TraceNotes) {
     let PacketQuery { origin, headers, segment_len, segments } = *query;
-    let shadow = Arc::new(conntrack.shadow(headers, packet, now));
+    let shadow = Arc::new(conntrack.scratch_copy(headers, packet, now));
     let mut engine = Engine::for_worker(&shadow, now);
 
     let context = PacketContext { tables, origin, headers, segment_len, segments, now };

@@ -96,10 +96,186 @@ impl crate::egress::EgressTable {
     }
 }
 
+impl crate::Engine {
+    #[doc(hidden)]
+    pub fn count_no_room(&mut self, segments: u32) {
+        self.count_queue_full(segments);
+    }
+}
+
+impl crate::Engine {
+    #[doc(hidden)]
+    pub fn take_sightings(&mut self, now: std::time::Instant) -> Option<crate::policy::FlowEventBatch> {
+        self.take_flow_events(now)
+    }
+}
+
+impl crate::Engine {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sightings_due_at(&self) -> Option<std::time::Instant> {
+        self.flow_events_due_at()
+    }
+}
+
+impl crate::history::FlowObserver {
+    #[doc(hidden)]
+    pub fn handle_sightings(
+        &mut self,
+        batch: &crate::policy::FlowEventBatch,
+        pod_policy: &crate::policy::pod_policy::CompiledPodPolicy,
+        now: std::time::Instant,
+    ) {
+        self.handle_flow_events(batch, pod_policy, now);
+    }
+}
+
+impl crate::history::FlowObserver {
+    #[doc(hidden)]
+    pub fn poll_wanted(&mut self, now: std::time::Instant) -> Vec<std::net::IpAddr> {
+        self.poll_pod_queries(now)
+    }
+}
+
+impl crate::history::ActiveRecording {
+    #[doc(hidden)]
+    pub fn handle_sightings(
+        &mut self,
+        batch: &crate::policy::FlowEventBatch,
+        describe: impl Fn(&crate::FlowTuple) -> crate::history::DescribeOutcome,
+        now: std::time::Instant,
+    ) {
+        self.handle_flow_events(batch, describe, now)
+    }
+}
+
 impl crate::learned::LearnedTable {
     #[doc(hidden)]
     #[must_use]
     pub fn figures(&self) -> crate::learned::LearnedStats {
         self.stats()
+    }
+}
+
+impl crate::HostPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_gates(
+        self,
+        pod_policy: &crate::policy::pod_policy::CompiledPodPolicy,
+        own_addresses: &[std::net::IpAddr],
+    ) -> Self {
+        self.with_pod_policy(pod_policy, own_addresses)
+    }
+}
+
+impl crate::FlowEnd {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(self, tuple: &crate::FlowTuple) -> std::net::IpAddr {
+        self.address_in(tuple)
+    }
+}
+
+impl crate::CompiledPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_gates(self, pod_policy: Option<std::sync::Arc<crate::policy::pod_policy::CompiledPodPolicy>>) -> Self {
+        self.with_pod_policy(pod_policy)
+    }
+}
+
+impl crate::CompiledPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn gates(&self) -> Option<&std::sync::Arc<crate::policy::pod_policy::CompiledPodPolicy>> {
+        self.pod_policy()
+    }
+}
+
+impl crate::policy::pod_policy::NetworkPolicySet {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rule_words(
+        &self,
+        direction: overlay_wire::kubernetes::policy::PolicyDirection,
+        rule: crate::policy::pod_policy::RuleRef,
+    ) -> String {
+        self.describe_rule(direction, rule)
+    }
+}
+
+impl crate::policy::pod_policy::NetworkPolicySet {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn denial_words(
+        &self,
+        direction: overlay_wire::kubernetes::policy::PolicyDirection,
+        source: crate::policy::pod_policy::DenialSource,
+    ) -> String {
+        self.describe_denial(direction, source)
+    }
+}
+
+impl crate::policy::pod_policy::NetworkPolicySet {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ruling_words(
+        &self,
+        direction: overlay_wire::kubernetes::policy::PolicyDirection,
+        verdict: crate::policy::pod_policy::PodVerdict,
+    ) -> String {
+        self.describe_verdict(direction, verdict)
+    }
+}
+
+impl crate::policy::pod_policy::CompiledPodPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn passage_words(
+        &self,
+        tuple: &crate::FlowTuple,
+        verdicts: &crate::policy::pod_policy::PodVerdicts,
+    ) -> Vec<String> {
+        self.describe_verdicts(tuple, verdicts)
+    }
+}
+
+impl crate::policy::pod_policy::PodVerdicts {
+    #[doc(hidden)]
+    pub fn rulings(
+        &self,
+    ) -> impl Iterator<Item = (overlay_wire::kubernetes::policy::PolicyDirection, crate::policy::pod_policy::PodVerdict)>
+    {
+        self.by_direction()
+    }
+}
+
+impl crate::policy::pod_policy::CompiledPodPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_occupant(&self, address: std::net::IpAddr) -> bool {
+        self.awaits_pod(address)
+    }
+}
+
+impl crate::policy::pod_policy::CompiledPodPolicy {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limits_requests(&self) -> bool {
+        self.has_request_rules()
+    }
+}
+
+impl crate::service::NatContext<'_> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stand_in(
+        &self,
+        frontend: &crate::service::Frontend,
+        client: std::net::SocketAddr,
+        backend: std::net::SocketAddr,
+    ) -> Option<std::net::IpAddr> {
+        self.masquerade_address(frontend, client, backend)
     }
 }

@@ -9,20 +9,20 @@ use overlay_wire::PeerIndex;
 
 const SLOTS: usize = 64;
 /// Pairs noted between two calls of [`LabelIntroductions::take`].
-const MAX_FRESH: usize = 32;
+const MAX_PENDING: usize = 32;
 
 type ContainerAndPeer = (IpAddr, PeerIndex);
 
 /// The pairs of container and peer that have not been taken yet.
 #[derive(Debug)]
 pub(crate) struct LabelIntroductions {
-    known: [Option<(ContainerAndPeer, u64)>; SLOTS],
-    fresh: Vec<ContainerAndPeer>,
+    cache: [Option<(ContainerAndPeer, u64)>; SLOTS],
+    pending: Vec<ContainerAndPeer>,
 }
 
 impl LabelIntroductions {
     pub(crate) fn new() -> Self {
-        Self { known: [None; SLOTS], fresh: Vec::new() }
+        Self { cache: [None; SLOTS], pending: Vec::new() }
     }
 
     /// A flow from `source` to `peer` was allowed under the tables of this revision.
@@ -33,19 +33,19 @@ impl LabelIntroductions {
         };
         let slot = (low ^ peer.0.wrapping_mul(0x9e37_79b9)) as usize % SLOTS;
         let noted = Some(((source, peer), revision));
-        if self.known[slot] != noted && self.fresh.len() < MAX_FRESH {
-            self.known[slot] = noted;
-            self.fresh.push((source, peer));
+        if self.cache[slot] != noted && self.pending.len() < MAX_PENDING {
+            self.cache[slot] = noted;
+            self.pending.push((source, peer));
         }
     }
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.fresh.is_empty()
+        self.pending.is_empty()
     }
 
     pub(crate) fn take(&mut self) -> Vec<ContainerAndPeer> {
-        std::mem::take(&mut self.fresh)
+        std::mem::take(&mut self.pending)
     }
 }
 
@@ -67,6 +67,6 @@ mod tests {
         introductions.note(source, PeerIndex(2), 8);
         assert_eq!(introductions.take().len(), 2);
         (0..200u8).for_each(|n| introductions.note(IpAddr::from([10, 42, 3, n]), PeerIndex(1), 8));
-        assert_eq!(introductions.take().len(), MAX_FRESH);
+        assert_eq!(introductions.take().len(), MAX_PENDING);
     }
 }

@@ -1,4 +1,5 @@
 //! The flow state that the daemon shares with the kernel's fast path: whether it may pass, its counters and its TCP windows.
+//! One flow's state is its *slot*. The daemon changes the *generation*, a number, to suspend all slots until it has rechecked them.
 //!
 //! The memory is shared with the programs, so a flow is stopped by one store and read without a system call. While a flow has a
 //! slot, its windows are those in the slot: the programs and the workers both check against them and move them. The layout is

@@ -1,4 +1,4 @@
-//! Describes the steps of one packet through this host, from what the packet path recorded about it.
+//! Builds a sample packet for `overlayctl trace`, and describes its steps through this host from the packet path's notes about it.
 
 use std::net::IpAddr;
 
@@ -199,7 +199,7 @@ pub fn describe_policy(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) 
     describe_decider(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
 }
 
-/// Says that a flow is refused only because the answer for its destination has expired.
+/// Says that a flow is refused only because the DNS answer for its destination has expired.
 fn describe_expiry(tables: &PacketTables, tuple: &FlowTuple) -> Option<String> {
     let classes = tables.classify(tuple);
     let index = tables.policy.expired_rule(tuple, classes.ends, classes.labels)?;
@@ -225,7 +225,7 @@ fn describe_decider(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> 
         }
         DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => describe_pod_policy(tables, tuple).join("; "),
         DecidedBy::Labels { rule, of } => {
-            let address = of.of(tuple);
+            let address = of.address_in(tuple);
             let host = describe_owner(tables, tables.owner(address));
             let rule = describe_decider(tables, tuple, DecidedBy::Rule(rule));
             format!(
@@ -237,12 +237,12 @@ fn describe_decider(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> 
     }
 }
 
-/// Describes the verdicts of Kubernetes' network policies on this node.
+/// Describes the verdicts of the pod policy (Kubernetes' network policies) on this node.
 fn describe_pod_policy(tables: &PacketTables, tuple: &FlowTuple) -> Vec<String> {
     tables
         .policy
-        .gates()
-        .map_or_else(Vec::new, |pod_policy| pod_policy.passage_words(tuple, &pod_policy.judge(tuple, FlowAge::New)))
+        .pod_policy()
+        .map_or_else(Vec::new, |pod_policy| pod_policy.describe_verdicts(tuple, &pod_policy.judge(tuple, FlowAge::New)))
 }
 
 fn describe_flow(notes: &TraceNotes, outcome: StepOutcome) -> Option<String> {

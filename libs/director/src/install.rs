@@ -79,7 +79,7 @@ impl TableInstaller {
         let policy = std::mem::take(&mut tables.policy);
         let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
         tables.policy =
-            policy.with_gates(pod_policy.current()).with_learned(pod_policy.learned.clone(), &tables.owners);
+            policy.with_pod_policy(pod_policy.current()).with_learned(pod_policy.learned.clone(), &tables.owners);
         (tables.egress, tables.revision) = (edge.table.clone(), self.revisions.snapshot);
         context.out.snapshot = Some(Arc::clone(&routes.snapshot));
     }

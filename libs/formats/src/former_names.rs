@@ -14,3 +14,23 @@ pub(crate) mod ruleset {
         PossibleVerdicts as Outcomes,
     };
 }
+
+impl crate::ruleset::NftTable<'_> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fates(&self, chain: &str, packet: &crate::ruleset::PacketPattern<'_>) -> crate::ruleset::PossibleVerdicts {
+        self.udp_verdicts(chain, packet)
+    }
+}
+
+impl crate::ruleset::NftTable<'_> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tcp_fates(
+        &self,
+        chain: &str,
+        packet: &crate::ruleset::PacketPattern<'_>,
+    ) -> crate::ruleset::PossibleVerdicts {
+        self.tcp_verdicts(chain, packet)
+    }
+}

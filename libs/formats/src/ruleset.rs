@@ -1,6 +1,6 @@
 //! Other programs' firewall rules, read from the text that `nft list` prints (nft(8)).
 //!
-//! [`tables`] splits a listing into tables, chains and rules. [`NftTable::fates`] follows a [`PacketPattern`] through them.
+//! [`tables`] splits a listing into tables, chains and rules. [`NftTable::udp_verdicts`] follows a [`PacketPattern`] through them.
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
 mod chain_verdict;

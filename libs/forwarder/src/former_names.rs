@@ -109,6 +109,14 @@ pub(crate) mod worker {
     pub use crate::worker::{OutgoingPackets as Outgoing, ReceiveProgress as Progress, WorkerPool as Workers};
 }
 
+impl crate::aes::KeyAgreement {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.is_requested()
+    }
+}
+
 impl crate::peers::PeerState {
     #[doc(hidden)]
     #[must_use]

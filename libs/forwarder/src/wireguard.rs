@@ -487,7 +487,7 @@ impl WireguardTunnel {
 
     /// Whether all its timers take several seconds, so that one tick a second is enough.
     pub(crate) fn allows_slow_tick(&self) -> bool {
-        self.initiation.is_none() && !self.aes.is_wanted() && self.tunn.persistent_keepalive().is_none()
+        self.initiation.is_none() && !self.aes.is_requested() && self.tunn.persistent_keepalive().is_none()
     }
 
     /// Runs the timers; a message to send, if any. To be called at least every 250 ms once the peer's address is known, or every

@@ -192,7 +192,7 @@ impl OrderLimits {
         waits.chain(self.exhausted_share(subject)).max_by_key(|limit| limit.until_ms).cloned()
     }
 
-    /// If an order's share is used up, the charge whose end makes room.
+    /// If an order's quota is used up, the charge whose expiry frees a place.
     pub(super) fn exhausted_share(&self, subject: &OrderSubject) -> Option<&OrderLimit> {
         let share = subject.charged_share()?;
         let per_week = share.per_week?;

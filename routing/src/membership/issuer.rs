@@ -300,7 +300,7 @@ impl Issuer {
 
     /// How many more hosts it can admit: the number of subnets left in its slice, in whichever family has fewer.
     #[must_use]
-    pub fn room(&self) -> u64 {
+    pub fn remaining_capacity(&self) -> u64 {
         let config = &self.state.config;
         let in_pool = |family: AddressFamily| config.settings.pool.iter().any(|pool| AddressFamily::of(pool) == family);
         let families = [(AddressFamily::V4, config.subnet_v4), (AddressFamily::V6, config.subnet_v6)];

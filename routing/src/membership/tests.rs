@@ -585,10 +585,10 @@ fn every_damaged_state_is_refused_and_a_newer_one_named() {
 #[test]
 fn exported_authority_admits_hosts_from_its_own_half() {
     let mut bench = Bench::new(&["10.42.0.0/16", "fd42::/48"]);
-    assert_eq!(bench.issuer.room(), 255);
+    assert_eq!(bench.issuer.remaining_capacity(), 255);
     let pending = bench.issuer.export(b"correct horse", CHEAP, &[9; 40]).expect("room");
     let file = bench.issuer.commit(pending).expect("fresh");
-    assert_eq!((bench.issuer.exports(), bench.issuer.room()), (1, 128));
+    assert_eq!((bench.issuer.exports(), bench.issuer.remaining_capacity()), (1, 128));
     assert_eq!(Issuer::import(&file, b"wrong horse").err(), Some(ExportError::Sealed));
     let mut damaged = file.clone();
     *damaged.last_mut().expect("not empty") ^= 1;

@@ -78,7 +78,7 @@ impl PodModel {
         let dst = cast::container(at, 0);
         let judge = |src| {
             let tuple = FlowTuple { src, dst, protocol: 6, src_port: 40_000, dst_port: 80 };
-            Some(machine.snapshot.tables.policy.gates()?.judge(&tuple, FlowAge::New).obstacle()?.1)
+            Some(machine.snapshot.tables.policy.pod_policy()?.judge(&tuple, FlowAge::New).obstacle()?.1)
         };
         self.now
             .keys()

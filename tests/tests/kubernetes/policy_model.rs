@@ -134,7 +134,7 @@ impl Enforcer {
                 };
                 CompiledPolicy::compile(&PolicySet::default(), &|_: &str| None)
                     .with_node(Some(KubernetesNode { pods: prefixes.clone(), addresses: underlay.clone() }))
-                    .with_gates(Some(Arc::new(builder.build(&policies, &population))))
+                    .with_pod_policy(Some(Arc::new(builder.build(&policies, &population))))
             });
             let pods = own.iter().map(|(address, _)| *address).collect();
             Enforcer { prefixes, underlay, pods, informed, uninformed }
@@ -152,7 +152,7 @@ impl Enforcer {
     ) -> Result<(), String> {
         let (from, to) = (self.end(src), self.end(dst));
         let is_here = [self.pods.contains(&src), self.pods.contains(&dst) && from != EndClass::Host];
-        let gates = self.informed.gates().expect("it was given gates");
+        let gates = self.informed.pod_policy().expect("it was given gates");
         for (&(protocol, dst_port), verdicts) in traffic.iter().zip(verdicts) {
             let tuple = FlowTuple { src, dst, protocol: number(protocol, src), src_port: 40_000, dst_port };
             let differs = |what: String| {
@@ -164,7 +164,7 @@ impl Enforcer {
             if informed.allows() != allows || informed.missing().is_some() {
                 return differs(format!("{informed:?}"));
             }
-            match uninformed.missing().map(|end| end.of(&tuple)) {
+            match uninformed.missing().map(|end| end.address_in(&tuple)) {
                 Some(awaited) if self.end(awaited) == EndClass::Member && !self.pods.contains(&awaited) => {
                     mix.waits += 1
                 }

@@ -159,7 +159,7 @@ pub enum RecordedOutcome {
 impl RecordedOutcome {
     /// Whether a suggested policy allows such a flow.
     #[must_use]
-    pub fn is_wanted(self) -> bool {
+    pub fn should_be_allowed(self) -> bool {
         self <= Self::Needed
     }
 }

@@ -50,7 +50,7 @@ impl IssuerTask {
         let pending = exported.map_err(|error| export_refused(&error))?;
         let file = self.commit(pending).await?;
         self.events.info("authority-exported", None, "its key and half of what is left of the pool went into a file");
-        let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.room());
+        let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.remaining_capacity());
         Ok(Response::Membership(MembershipResponse::Export(AuthorityExport { file, room })))
     }
 

@@ -226,8 +226,8 @@ impl ClosedPort {
 impl InputChain<'_> {
     fn drops(&self, protocol: PortProtocol, packet: &PacketPattern<'_>) -> bool {
         let verdicts = match protocol {
-            PortProtocol::Tcp => self.table.tcp_fates(self.name, packet),
-            PortProtocol::Udp => self.table.fates(self.name, packet),
+            PortProtocol::Tcp => self.table.tcp_verdicts(self.name, packet),
+            PortProtocol::Udp => self.table.udp_verdicts(self.name, packet),
         };
         !verdicts.accepted
     }

@@ -129,7 +129,7 @@ impl StatusReport {
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
         problems.extend(pod_problems(&self.kubernetes.pod_stats.lock(), Instant::now()));
         let snapshot = self.packet_path.shared.snapshot.load();
-        if snapshot.tables.policy.gates().is_some_and(|pod_policy| !pod_policy.policies().is_empty()) {
+        if snapshot.tables.policy.pod_policy().is_some_and(|pod_policy| !pod_policy.policies().is_empty()) {
             problems.extend(allow_all_problem(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
         }
         if self.member_state.is_removed.load(Relaxed) {

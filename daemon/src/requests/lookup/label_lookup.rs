@@ -33,11 +33,11 @@ pub(crate) async fn fetch(director: &DirectorHandle, gossip_view: &GossipView, a
 pub(crate) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPath, addresses: &[IpAddr]) {
     let untold = || -> Vec<IpAddr> {
         let snapshot = packet_path.shared.snapshot.load();
-        let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
+        let pod_policy = snapshot.tables.policy.pod_policy().filter(|pod_policy| !pod_policy.policies().is_empty());
         addresses
             .iter()
             .copied()
-            .filter(|address| pod_policy.is_some_and(|pod_policy| pod_policy.awaits_occupant(*address)))
+            .filter(|address| pod_policy.is_some_and(|pod_policy| pod_policy.awaits_pod(*address)))
             .collect()
     };
     let missing = untold();

@@ -65,7 +65,7 @@ impl PacketTracer {
     async fn sender_refusal(&self, called: FlowTuple, target: SocketAddr, is_near: bool) -> Option<FilterDecision> {
         let refusal = self.plumbing.read(move |plumber| {
             let policy = plumber.host_policy();
-            if is_near { policy.near_senders() } else { policy.far_senders() }.refusal(&called, target)
+            if is_near { policy.local_target_rules() } else { policy.remote_target_rules() }.refusal(&called, target)
         });
         refusal.await.ok()?
     }

@@ -41,9 +41,9 @@ impl PacketTracer {
                         )
                     }
                     Some(DecidedBy::Gate(direction)) => {
-                        pod_policy::permitting_change(tables.policy.gates()?, direction, packet).unwrap_or_else(|| {
-                            "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()
-                        })
+                        pod_policy::permitting_change(tables.policy.pod_policy()?, direction, packet).unwrap_or_else(
+                            || "a running pod with that address: `kubectl get pods -A -o wide`".to_owned(),
+                        )
                     }
                     Some(DecidedBy::PodLabels(of)) => {
                         pod_policy::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })

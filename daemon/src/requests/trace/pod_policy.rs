@@ -31,7 +31,7 @@ pub(super) fn permitting_change(
     let (pod, policies) = (pod_policy.pod(own)?, pod_policy.policies());
     let counterpart = match pod_policy.class(other) {
         Some(class) => OtherEnd::Pod(class),
-        None if pod_policy.awaits_occupant(other) => OtherEnd::Unknown,
+        None if pod_policy.awaits_pod(other) => OtherEnd::Unknown,
         None => OtherEnd::Address,
     };
     let flow = PodFlow { tuple: &FlowTuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
@@ -49,7 +49,7 @@ pub(super) fn permitting_change(
         )
     );
     let DenialSource::Rule(rule) = source else { return Some(policy) };
-    let text = policies.rule_words(direction, rule);
+    let text = policies.describe_rule(direction, rule);
     Some(match policies.policy(rule.policy)?.1.tier {
         PolicyTier::Admin(_) => {
             format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier")

@@ -214,7 +214,7 @@ impl PacketTracer {
             let frontend = context.services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
             let client = SocketAddr::new(packet.src, packet.src_port);
             context
-                .stand_in(frontend, client, backend)
+                .masquerade_address(frontend, client, backend)
                 .filter(|_| context.sibling_towards(packet.protocol, client, backend).is_none())
         })
     }

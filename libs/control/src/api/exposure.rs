@@ -61,7 +61,7 @@ pub struct EntryPoint {
     pub name: String,
     /// The hosts at which it begins; none if that can be any.
     pub hosts: Vec<String>,
-    /// Who may use it, in words.
+    /// A description of the clients that may use it.
     pub who: String,
     /// The containers, services, networks or servers behind it.
     pub leads_to: Vec<String>,

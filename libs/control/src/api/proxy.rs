@@ -358,7 +358,7 @@ pub struct ProxyReport {
     pub figures: Vec<SiteStats>,
     /// The requests for a tap.
     pub lines: Vec<RequestLine>,
-    /// The number of those that it had no room for.
+    /// The number of those that it dropped for lack of space.
     pub lost_lines: u64,
 }
 

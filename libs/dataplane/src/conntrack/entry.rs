@@ -16,9 +16,9 @@ const ICMP_ERRORS_PER_SECOND: u8 = 10;
 
 /// The longest time a request and its reply take. Datagrams that continue beyond it are a conversation, which may pause
 /// (Linux uses the same bound, `nf_conntrack_proto_udp.c`).
-pub(super) const MOMENT: Tick = 2 * TICKS_PER_SECOND;
-/// A datagram flow idle for this long may be evicted for another flow once its source has used up its share.
-const QUIET: Tick = 10 * TICKS_PER_SECOND;
+pub(super) const SINGLE_EXCHANGE: Tick = 2 * TICKS_PER_SECOND;
+/// A datagram flow idle for this long may be evicted for another flow once its source has used up its quota.
+const EVICTABLE_AFTER: Tick = 10 * TICKS_PER_SECOND;
 
 /// The null index of a list.
 pub(super) const NO_SLOT: u32 = u32::MAX;
@@ -68,7 +68,7 @@ pub(crate) struct FlowEntry {
     pub(super) slot: u32,
     /// The earliest time at which the flow is offered to the fast path.
     pub(super) offer_at: Tick,
-    icmp_second: Tick,
+    icmp_window_start: Tick,
     icmp_errors: u8,
     /// A packet came back.
     pub(crate) replied: bool,
@@ -76,10 +76,10 @@ pub(crate) struct FlowEntry {
     pub(crate) assured: bool,
     /// The flow was restored from an earlier run.
     pub(super) restored: bool,
-    /// Whether its datagrams span more than a [`MOMENT`].
-    pub(super) lasts: bool,
+    /// Whether its datagrams span more than a [`SINGLE_EXCHANGE`].
+    pub(super) is_long_lived: bool,
     /// Whether a local program has sent UDP super-packets. Single datagrams on the fast path would overtake them.
-    pub(super) has_bursts: bool,
+    pub(super) has_super_packets: bool,
     pub(super) live: bool,
     /// Changes when the slot is reused, so that a stale handle finds nothing.
     pub(super) generation: u32,
@@ -101,13 +101,13 @@ impl FlowEntry {
             peer,
             slot: NO_SLOT,
             offer_at: 0,
-            icmp_second: 0,
+            icmp_window_start: 0,
             icmp_errors: 0,
             replied: false,
             assured: false,
             restored: false,
-            lasts: false,
-            has_bursts: false,
+            is_long_lived: false,
+            has_super_packets: false,
             live: true,
             generation: 0,
             hash: 0,
@@ -135,7 +135,7 @@ impl FlowEntry {
                 TcpState::FinWait => 3600,
                 TcpState::LastAck => 30,
                 // Only long enough for packets in flight: an hour of short connections must not fill the source's
-                // share.
+                // quota.
                 TcpState::TimeWait => 10,
                 TcpState::Closed => 10,
             },
@@ -146,8 +146,8 @@ impl FlowEntry {
                 SctpState::Closed => 10,
             },
             (ProtocolState::Other, true) => 120,
-            // A resolver sends each query from a new port, so answered queries must not fill its share.
-            (ProtocolState::Udp, true) if self.lasts => 120,
+            // A resolver sends each query from a new port, so answered queries must not fill its quota.
+            (ProtocolState::Udp, true) if self.is_long_lived => 120,
             (ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other, _) => 30,
         };
         Duration::from_secs(seconds)
@@ -168,7 +168,7 @@ impl FlowEntry {
         self.live
             && !self.track.is_connection()
             && self.original.source() == source
-            && self.expires.saturating_sub(now) + QUIET <= self.timeout_ticks()
+            && self.expires.saturating_sub(now) + EVICTABLE_AFTER <= self.timeout_ticks()
     }
 
     /// Whether this is a connection from `source` that has not been completed, or has ended.
@@ -180,9 +180,9 @@ impl FlowEntry {
     }
 
     /// Counts an ICMP error that quotes this flow.
-    pub(crate) fn icmp_error(&mut self, now: Tick) -> Result<(), DropReason> {
-        if now.wrapping_sub(self.icmp_second) >= TICKS_PER_SECOND {
-            self.icmp_second = now;
+    pub(crate) fn count_icmp_error(&mut self, now: Tick) -> Result<(), DropReason> {
+        if now.wrapping_sub(self.icmp_window_start) >= TICKS_PER_SECOND {
+            self.icmp_window_start = now;
             self.icmp_errors = 0;
         }
         if self.icmp_errors >= ICMP_ERRORS_PER_SECOND {

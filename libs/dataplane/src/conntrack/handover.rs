@@ -1,4 +1,4 @@
-//! Hands flows over to the kernel's fast path, and takes them back.
+//! Hands flows over to the kernel's fast path, and takes them back. A flow's *slot* is the state that it shares with the kernel.
 //!
 //! A flow stays in the table while the kernel carries it. Whatever removes it from the table, or ends its connection, stops its slot
 //! in the same step. A slot is started only under the flow's lock, so it never outlives the decision that allowed it.
@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use overlay_wire::PeerIndex;
 
-use super::entry::{FlowEntry, MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
+use super::entry::{FlowEntry, NO_SLOT, ProtocolState, SINGLE_EXCHANGE, TICKS_PER_SECOND, Tick};
 use super::{Conntrack, ConntrackPacket, FlowKey};
 use crate::path::{self, PathExit};
 use crate::policy::pod_policy::FlowAge;
@@ -75,7 +75,7 @@ impl FlowEntry {
     fn is_steady(&self) -> bool {
         match &self.track {
             ProtocolState::Tcp(track) => track.is_steady(),
-            ProtocolState::Udp => self.replied && !self.has_bursts,
+            ProtocolState::Udp => self.replied && !self.has_super_packets,
             ProtocolState::Echo | ProtocolState::Other | ProtocolState::Sctp(_) => false,
         }
     }
@@ -85,7 +85,7 @@ impl FlowEntry {
             total.merge(carried);
         }
         if carried.iter().any(|carried| carried.packets > 0) {
-            self.lasts |= now.wrapping_sub(self.created) > MOMENT;
+            self.is_long_lived |= now.wrapping_sub(self.created) > SINGLE_EXCHANGE;
             self.refresh(now);
         }
     }
@@ -103,22 +103,28 @@ impl Conntrack {
     #[must_use]
     pub fn with_handover(mut self, handover: OffloadSettings) -> Self {
         self.shards.iter_mut().for_each(|shard| shard.get_mut().share(handover.slots.clone()));
-        self.offer_after = handover.after_packets;
+        self.offload_after_packets = handover.after_packets;
         self.slots = Some(handover.slots);
         self
     }
 
     #[inline]
-    pub(super) fn slot_of(&self, entry: &FlowEntry) -> Option<&FlowSlot> {
+    pub(super) fn offload_slot(&self, entry: &FlowEntry) -> Option<&FlowSlot> {
         if entry.slot == NO_SLOT { None } else { self.slots.as_ref()?.get(entry.slot) }
     }
 
     /// Follows up on a packet that has passed: tells the flow's slot about it, or offers the flow.
     #[cold]
-    pub(super) fn follow_up(&self, entry: &mut FlowEntry, log: &mut RuleLog, packet: &ConntrackPacket<'_>, now: Tick) {
+    pub(super) fn update_offload(
+        &self,
+        entry: &mut FlowEntry,
+        log: &mut RuleLog,
+        packet: &ConntrackPacket<'_>,
+        now: Tick,
+    ) {
         let is_inbound = packet.peer.is_some() && packet.path.exit == PathExit::Tun;
-        entry.has_bursts |= packet.segments > 1 && !is_inbound;
-        let Some(slot) = self.slot_of(entry) else {
+        entry.has_super_packets |= packet.segments > 1 && !is_inbound;
+        let Some(slot) = self.offload_slot(entry) else {
             if entry.is_steady() {
                 entry.offer_at = now + OFFER_EVERY;
                 let is_encrypted = |peer| packet.tables.peer(peer).is_some_and(|peer| peer.authenticated);
@@ -158,7 +164,7 @@ impl Conntrack {
     /// direction, or `None` if it has ended or the kernel can no longer follow it.
     pub fn renew(&self, tuple: &FlowTuple, renewal: &SlotRenewal, now: Instant) -> Option<[u64; 2]> {
         self.with_entry(tuple, now, |entry, now| {
-            let slot = self.slot_of(entry).filter(|_| entry.slot == renewal.slot)?;
+            let slot = self.offload_slot(entry).filter(|_| entry.slot == renewal.slot)?;
             entry.count_carried(renewal.carried, now);
             entry.load_windows(slot);
             entry.is_steady().then(|| {
@@ -178,7 +184,7 @@ impl Conntrack {
     /// Separates a flow from its stopped slot. The flow is not offered again before `offer_at`.
     pub fn take_back(&self, tuple: &FlowTuple, number: u32, offer_at: Instant, now: Instant) {
         self.with_entry(tuple, now, |entry, _| {
-            let slot = self.slot_of(entry).filter(|_| entry.slot == number)?;
+            let slot = self.offload_slot(entry).filter(|_| entry.slot == number)?;
             entry.load_windows(slot);
             (entry.slot, entry.offer_at) = (NO_SLOT, self.tick(offer_at));
             Some(())

@@ -49,7 +49,7 @@ impl Conntrack {
             }
         }
 
-        if let Some(slot) = self.slot_of(entry) {
+        if let Some(slot) = self.offload_slot(entry) {
             entry.load_windows(slot);
         }
 
@@ -63,7 +63,7 @@ impl Conntrack {
             return UNRELATED;
         }
 
-        match entry.icmp_error(now) {
+        match entry.count_icmp_error(now) {
             Ok(()) => FlowAdmission::Pass,
             Err(reason) => FlowAdmission::Drop(reason),
         }

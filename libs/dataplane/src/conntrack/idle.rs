@@ -39,7 +39,7 @@ impl Conntrack {
 
         self.with_entry(tuple, now, |entry, now| {
             // The entry is outdated until the kernel has given the connection back.
-            if self.slot_of(entry).is_some() {
+            if self.offload_slot(entry).is_some() {
                 return None;
             }
             let ProtocolState::Tcp(track) = &entry.track else { return None };

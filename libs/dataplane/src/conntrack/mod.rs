@@ -25,10 +25,10 @@ mod idle;
 mod key;
 mod new_flow;
 mod saved;
+mod scratch_copy;
 pub(crate) mod sctp;
 #[cfg(test)]
 mod sctp_tests;
-mod shadow;
 mod shard;
 mod share;
 mod snapshot;
@@ -62,12 +62,12 @@ use crate::reason::DropReason;
 use crate::slots::SharedSlots;
 use crate::tables::PacketTables;
 pub(crate) use entry::FlowEntry;
-use entry::{MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
+use entry::{NO_SLOT, ProtocolState, SINGLE_EXCHANGE, TICKS_PER_SECOND, Tick};
 use icmp::echo_ports;
 pub(crate) use key::FlowKey;
 use sctp::SctpState;
 use shard::{ConntrackShard, FlowHandle};
-use share::SourceShares;
+use share::SourceQuotas;
 pub(crate) use tcp::FlowDirection;
 use tcp::{TcpState, TcpVerdict};
 
@@ -94,7 +94,7 @@ pub struct Conntrack {
     /// Their number is a power of two.
     shards: Box<[Mutex<ConntrackShard>]>,
     /// The number of flows of each source, over all shards.
-    shares: SourceShares,
+    source_quotas: SourceQuotas,
     secret: [u8; 16],
     start: Instant,
     /// The deadline for creating flows from mid-stream segments.
@@ -104,7 +104,7 @@ pub struct Conntrack {
     /// The memory of the kernel's fast path, if there is one.
     slots: Option<SharedSlots>,
     /// A flow with this many packets is offered to the fast path.
-    offer_after: u64,
+    offload_after_packets: u64,
 }
 
 /// One packet that passed the source checks, with all the table needs to know of it.
@@ -202,13 +202,13 @@ impl Conntrack {
 
         Self {
             shards: (0..shard_count).map(|_| Mutex::new(ConntrackShard::new(per_shard))).collect(),
-            shares: SourceShares::new(per_source, secret.map(|byte| !byte)),
+            source_quotas: SourceQuotas::new(per_source, secret.map(|byte| !byte)),
             secret,
             start,
             pickup_until: AtomicU32::new(PICKUP_TICKS),
             sweep: AtomicUsize::new(0),
             slots: None,
-            offer_after: u64::MAX,
+            offload_after_packets: u64::MAX,
         }
     }
 
@@ -238,7 +238,7 @@ impl Conntrack {
         let visits = SWEEP_SLOTS.div_ceil(SHARD_FLOWS).max(1);
         for _ in 0..visits {
             let shard_index = self.sweep.fetch_add(1, Ordering::Relaxed) % self.shards.len();
-            removed += self.shards[shard_index].lock().expire(now, SWEEP_SLOTS / visits, &self.shares);
+            removed += self.shards[shard_index].lock().expire(now, SWEEP_SLOTS / visits, &self.source_quotas);
         }
         removed
     }
@@ -350,7 +350,7 @@ impl Conntrack {
         shard.journal.note(handle.slot);
         let entry = shard.get(handle)?;
         if entry.expires <= now {
-            shard.remove(handle.slot, &self.shares);
+            shard.remove(handle.slot, &self.source_quotas);
             return None;
         }
 
@@ -372,7 +372,7 @@ impl Conntrack {
         });
 
         // The fast path may have moved the TCP windows since the last packet that came this way.
-        if let Some(slot) = self.slot_of(entry) {
+        if let Some(slot) = self.offload_slot(entry) {
             entry.load_windows(slot);
         }
 
@@ -393,7 +393,7 @@ impl Conntrack {
                     }
                     TcpVerdict::PassUntouched => {}
                     TcpVerdict::Reopen => {
-                        shard.remove(handle.slot, &self.shares);
+                        shard.remove(handle.slot, &self.source_quotas);
                         return None;
                     }
                     // Later segments overtook this one on the fast path. Its data has arrived, so nothing is lost.
@@ -415,7 +415,7 @@ impl Conntrack {
                     if is_reversed && let Err(refusal) = check_reversed(recorder, packet, &entry.reply.tuple()) {
                         return Some(refusal);
                     }
-                    shard.remove(handle.slot, &self.shares);
+                    shard.remove(handle.slot, &self.source_quotas);
                     return None;
                 }
 
@@ -437,7 +437,7 @@ impl Conntrack {
 
                 entry.replied |= direction == FlowDirection::Reply;
                 is_assured |= entry.replied;
-                entry.lasts |= now.wrapping_sub(entry.created) > MOMENT;
+                entry.is_long_lived |= now.wrapping_sub(entry.created) > SINGLE_EXCHANGE;
                 entry.refresh(now);
             }
         }
@@ -445,8 +445,8 @@ impl Conntrack {
         // A flow is offered to the fast path once it has had enough packets. One that is there keeps its slot up to date.
         entry.count(direction, packet.segments, packet.headers.total_len.into());
         let packets = entry.traffic[0].packets + entry.traffic[1].packets;
-        if entry.offer_at <= now && (packets >= self.offer_after || entry.slot != NO_SLOT) {
-            self.follow_up(entry, log, packet, now);
+        if entry.offer_at <= now && (packets >= self.offload_after_packets || entry.slot != NO_SLOT) {
+            self.update_offload(entry, log, packet, now);
         }
 
         if is_assured && !was_assured {
@@ -462,7 +462,7 @@ impl Conntrack {
     fn end_denied(&self, shard: &mut ConntrackShard, handle: FlowHandle, now: Tick) {
         let is_connection = shard.get(handle).is_some_and(|entry| entry.track.is_connection());
         if !is_connection || self.is_pickup_over(now) {
-            shard.remove(handle.slot, &self.shares);
+            shard.remove(handle.slot, &self.source_quotas);
         }
     }
 
@@ -499,7 +499,7 @@ fn check_reversed<R: DecisionRecorder>(
     });
 
     if let Some(end) = decision.missing() {
-        return Err(FlowAdmission::PendingLabels(end.of(tuple)));
+        return Err(FlowAdmission::PendingLabels(end.address_in(tuple)));
     }
     if !decision.allows() {
         return Err(FlowAdmission::Drop(decision.drop_reason()));
@@ -525,7 +525,7 @@ fn recheck<R: DecisionRecorder>(
     });
 
     if let Some(end) = decision.missing() {
-        return Err(FlowAdmission::PendingLabels(end.of(&tuple)));
+        return Err(FlowAdmission::PendingLabels(end.address_in(&tuple)));
     }
     match decision.action {
         FilterAction::Allow => entry.revision = packet.tables.revision,

@@ -1,7 +1,7 @@
 //! Decides packets that match no flow, and creates the flows that the filter allows.
 //!
 //! A connection normally begins with its handshake. A packet from the middle of one is *picked up* only shortly after a
-//! start, at an egress gateway, or on a further path of an SCTP association. All of this runs under the shard's lock.
+//! start, at an egress gateway, or on an additional path of an SCTP association. All of this runs under the shard's lock.
 
 use overlay_wire::packet::SctpHeader;
 use overlay_wire::policy::FilterAction;
@@ -68,7 +68,7 @@ impl Conntrack {
             }
             UpperLayer::Sctp(sctp) if sctp.is_init() => ProtocolState::Sctp(SctpTrack::new(SctpState::Opening)),
             UpperLayer::Sctp(sctp) => {
-                if !is_associated(sctp) || (self.is_pickup_over(now) && !is_further_path(sctp, key, packet)) {
+                if !is_associated(sctp) || (self.is_pickup_over(now) && !is_additional_path(sctp, key, packet)) {
                     return FlowAdmission::Drop(DropReason::SctpNoFlow);
                 }
 
@@ -94,7 +94,7 @@ impl Conntrack {
         recorder.note(|notes| notes.reached = PacketStage::Table);
         let original = if direction == FlowDirection::Original { *key } else { key.reversed() };
         let source = original.source();
-        if !self.shares.allows(source) && !self.find_room_for(shard, source, packet, now) {
+        if !self.source_quotas.allows(source) && !self.make_space_for(shard, source, packet, now) {
             return FlowAdmission::Drop(DropReason::SourceShare);
         }
 
@@ -114,16 +114,16 @@ impl Conntrack {
         }
         entry.count(direction, packet.segments, packet.headers.total_len.into());
 
-        match shard.insert(entry, hash, now, &self.shares) {
+        match shard.insert(entry, hash, now, &self.source_quotas) {
             Some(_) => FlowAdmission::Pass,
             None => FlowAdmission::Drop(DropReason::ConntrackFull),
         }
     }
 
-    /// Tries to find room for a source that has used up the ordinary share, if necessary by evicting one of its own
+    /// Tries to make space for a source that has used up the ordinary quota, if necessary by evicting one of its own
     /// flows. Returns whether it may open another.
     #[inline]
-    fn find_room_for(
+    fn make_space_for(
         &self,
         shard: &mut ConntrackShard,
         source: [u64; 2],
@@ -131,16 +131,16 @@ impl Conntrack {
         now: Tick,
     ) -> bool {
         let tables = packet.tables;
-        if tables.proxies.contains(&packet.headers.src) && self.shares.allows_proxy(source) {
+        if tables.proxies.contains(&packet.headers.src) && self.source_quotas.allows_proxy(source) {
             return true;
         }
 
-        let mut has_evicted = shard.evict_idle_from(source, now, &self.shares);
+        let mut has_evicted = shard.evict_idle_from(source, now, &self.source_quotas);
         // A gateway address stands for many clients, and one that floods must not lock the others out.
         if !has_evicted && tables.is_gateway_address(packet.headers.src) {
-            has_evicted = shard.remove_unconnected_from(source, &self.shares);
+            has_evicted = shard.remove_unconnected_from(source, &self.source_quotas);
         }
-        has_evicted && self.shares.allows(source)
+        has_evicted && self.source_quotas.allows(source)
     }
 }
 
@@ -169,13 +169,13 @@ fn check_filter<R: DecisionRecorder>(
     }
 
     if let Some(end) = decision.missing() {
-        return Err(FlowAdmission::PendingLabels(end.of(&tuple)));
+        return Err(FlowAdmission::PendingLabels(end.address_in(&tuple)));
     }
     match decision.action {
         FilterAction::Allow => {
             // The peer will need the source's labels to decide the same flow.
             if R::IS_REAL
-                && tables.policy.introduces()
+                && tables.policy.peer_may_need_labels()
                 && let PathExit::Peer(peer) = packet.path.exit
             {
                 log.introductions.note(tuple.src, peer, tables.revision);
@@ -191,9 +191,9 @@ fn check_filter<R: DecisionRecorder>(
     }
 }
 
-/// Whether a packet may begin a further path of a multi-homed association. The filter must allow both directions, or the
+/// Whether a packet may begin an additional path of a multi-homed association. The filter must allow both directions, or the
 /// far end of an association that a policy has cut could open it again.
-fn is_further_path(sctp: &SctpHeader, key: &FlowKey, packet: &ConntrackPacket<'_>) -> bool {
+fn is_additional_path(sctp: &SctpHeader, key: &FlowKey, packet: &ConntrackPacket<'_>) -> bool {
     sctp.chunk == SctpHeader::HEARTBEAT
         && ask_filter(packet, &key.tuple(), FlowDirection::Original, FlowAge::New).allows()
         && ask_filter(packet, &key.reversed().tuple(), FlowDirection::Reply, FlowAge::New).allows()
@@ -224,8 +224,8 @@ fn guess_direction<R: DecisionRecorder>(
     }
 
     let unlabelled = match (forward.missing(), backward.missing()) {
-        (Some(end), _) => end.of(&tuple),
-        (None, Some(end)) => end.of(&tuple.reversed()),
+        (Some(end), _) => end.address_in(&tuple),
+        (None, Some(end)) => end.address_in(&tuple.reversed()),
         (None, None) => return Err(FlowAdmission::Drop(no_flow)),
     };
     recorder.note(|notes| notes.reached = PacketStage::Policy);

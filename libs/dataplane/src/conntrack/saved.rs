@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::packet::protocol;
 
 use super::Conntrack;
-use super::entry::{FlowEntry, MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
+use super::entry::{FlowEntry, NO_SLOT, ProtocolState, SINGLE_EXCHANGE, TICKS_PER_SECOND, Tick};
 use super::key::{FlowKey, KEY_BYTES};
 use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
@@ -143,8 +143,8 @@ impl Conntrack {
             // A flow may have been saved twice: it moved while it was written.
             let fits = shard.find(&entry.original, hash).is_none()
                 && shard.has_space()
-                && self.shares.allows(entry.original.source());
-            match fits.then(|| shard.insert(entry, hash, now, &self.shares)).flatten() {
+                && self.source_quotas.allows(entry.original.source());
+            match fits.then(|| shard.insert(entry, hash, now, &self.source_quotas)).flatten() {
                 Some(_) => restored.flows += 1,
                 None => restored.refused += 1,
             }
@@ -198,9 +198,9 @@ impl Conntrack {
             let hash = entry.original.symmetric_hash(&self.secret);
             let mut shard = self.shards[self.shard_of(hash)].lock();
             if let Some((handle, _)) = shard.find(&entry.original, hash) {
-                shard.remove(handle.slot, &self.shares);
+                shard.remove(handle.slot, &self.source_quotas);
             }
-            if entry.expires > now { shard.insert(entry, hash, now, &self.shares).map(drop) } else { Some(()) }
+            if entry.expires > now { shard.insert(entry, hash, now, &self.source_quotas).map(drop) } else { Some(()) }
         };
         flows.iter().map(insert).filter(Option::is_none).count() + usize::from(!rest.is_empty())
     }
@@ -275,7 +275,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<FlowEntry
     entry.assured = marks & ASSURED != 0 && agreed;
     entry.traffic = [0, 2].map(|at| TrafficCount { packets: numbers[at], bytes: numbers[at + 1] });
     // Its last packet set its expiry. Did that packet come more than a moment after the first?
-    entry.lasts = left.saturating_add(age) > entry.timeout_ticks() + MOMENT;
+    entry.is_long_lived = left.saturating_add(age) > entry.timeout_ticks() + SINGLE_EXCHANGE;
     entry.expires = now.saturating_add(left.min(entry.timeout_ticks()).saturating_sub(gap));
     // The table's time begins at the restart; older flows began before it.
     entry.created = now.wrapping_sub(age.saturating_add(gap));

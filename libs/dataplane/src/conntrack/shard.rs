@@ -5,7 +5,7 @@
 
 use super::entry::{FlowEntry, NO_SLOT, Tick};
 use super::key::FlowKey;
-use super::share::SourceShares;
+use super::share::SourceQuotas;
 use super::tcp::FlowDirection;
 use crate::journal::DirtySlots;
 use crate::slots::SharedSlots;
@@ -126,15 +126,15 @@ impl ConntrackShard {
         mut entry: FlowEntry,
         hash: u64,
         now: Tick,
-        shares: &SourceShares,
+        source_quotas: &SourceQuotas,
     ) -> Option<FlowHandle> {
-        if self.live >= self.capacity && !self.evict_oldest(now, shares) {
+        if self.live >= self.capacity && !self.evict_oldest(now, source_quotas) {
             return None;
         }
         if self.live >= self.index.len() / 2 {
             self.grow_index();
         }
-        shares.add(entry.original.source());
+        source_quotas.add(entry.original.source());
         entry.hash = hash;
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -169,16 +169,16 @@ impl ConntrackShard {
         }
     }
 
-    fn evict_oldest(&mut self, now: Tick, shares: &SourceShares) -> bool {
+    fn evict_oldest(&mut self, now: Tick, source_quotas: &SourceQuotas) -> bool {
         if self.first != NO_SLOT {
-            self.remove(self.first, shares);
+            self.remove(self.first, source_quotas);
             return true;
         }
-        self.expire(now, SEARCH, shares) > 0
+        self.expire(now, SEARCH, source_quotas) > 0
     }
 
     /// Removes one of a source's idle datagram flows, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, shares: &SourceShares) -> bool {
+    pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, source_quotas: &SourceQuotas) -> bool {
         if self.failed_search == Some((source, now)) {
             return false;
         }
@@ -186,7 +186,7 @@ impl ConntrackShard {
             let slot = self.sweep % self.entries.len();
             self.sweep = slot + 1;
             if self.entries[slot].is_idle_from(source, now) {
-                self.remove(slot as u32, shares);
+                self.remove(slot as u32, source_quotas);
                 return true;
             }
         }
@@ -195,12 +195,12 @@ impl ConntrackShard {
     }
 
     /// Removes one of a source's TCP flows that are not connected, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn remove_unconnected_from(&mut self, source: [u64; 2], shares: &SourceShares) -> bool {
+    pub(super) fn remove_unconnected_from(&mut self, source: [u64; 2], source_quotas: &SourceQuotas) -> bool {
         for _ in 0..SEARCH_OWN.min(self.entries.len()) {
             let slot = self.sweep % self.entries.len();
             self.sweep = slot + 1;
             if self.entries[slot].is_unconnected_from(source) {
-                self.remove(slot as u32, shares);
+                self.remove(slot as u32, source_quotas);
                 return true;
             }
         }
@@ -220,7 +220,7 @@ impl ConntrackShard {
         }
     }
 
-    pub(super) fn remove(&mut self, slot: u32, shares: &SourceShares) {
+    pub(super) fn remove(&mut self, slot: u32, source_quotas: &SourceQuotas) {
         let Some(entry) = self.entries.get_mut(slot as usize).filter(|entry| entry.live) else { return };
         entry.live = false;
         if self.journal.is_kept() && self.removed.len() < self.capacity {
@@ -233,7 +233,7 @@ impl ConntrackShard {
         }
         entry.generation = entry.generation.wrapping_add(1);
         let (hash, assured, source) = (entry.hash, entry.assured, entry.original.source());
-        shares.remove(source);
+        source_quotas.remove(source);
         if !assured {
             self.unlink(slot);
         }
@@ -243,7 +243,7 @@ impl ConntrackShard {
     }
 
     /// Removes expired flows among the next `budget` slots; returns how many.
-    pub(super) fn expire(&mut self, now: Tick, budget: usize, shares: &SourceShares) -> usize {
+    pub(super) fn expire(&mut self, now: Tick, budget: usize, source_quotas: &SourceQuotas) -> usize {
         if self.live == 0 {
             return 0;
         }
@@ -255,7 +255,7 @@ impl ConntrackShard {
             let slot = self.sweep;
             self.sweep += 1;
             if self.entries[slot].live && self.entries[slot].expires <= now {
-                self.remove(slot as u32, shares);
+                self.remove(slot as u32, source_quotas);
                 removed += 1;
             }
         }

@@ -1,4 +1,4 @@
-//! How many flows each source holds, in fixed memory and without a lock.
+//! Per-source quotas of the flow table: counts the flows that each source holds, in fixed memory and without a lock.
 //!
 //! A counting sketch of two rows: a source's count is the lower of its two cells, never too low. It is too high only for
 //! a source that shares both cells with busy ones, which the secret hash makes unlikely and impossible to aim at.
@@ -12,27 +12,32 @@ use siphasher::sip::SipHasher13;
 
 /// Cells per row.
 const CELLS: usize = 1 << 15;
-/// The shares of a proxy: half of the table.
-const PROXY_SHARES: u32 = 4;
+/// A proxy gets this many ordinary quotas: half of the table.
+const PROXY_QUOTA_FACTOR: u32 = 4;
 
 #[derive(Debug)]
-pub(super) struct SourceShares {
+pub(super) struct SourceQuotas {
     rows: Arc<[Box<[AtomicU32]>; 2]>,
     secret: [u8; 16],
     limit: u32,
-    /// In a shadow, which never writes to the cells, the sources of the flows that it would have evicted.
-    shadow: Option<Mutex<Vec<[u64; 2]>>>,
+    /// In a scratch copy, which never writes to the cells, the sources of the flows that it would have evicted.
+    scratch_copy: Option<Mutex<Vec<[u64; 2]>>>,
 }
 
-impl SourceShares {
+impl SourceQuotas {
     pub(super) fn new(limit: u32, secret: [u8; 16]) -> Self {
         let row = || (0..CELLS).map(|_| AtomicU32::new(0)).collect();
-        Self { rows: Arc::new([row(), row()]), secret, limit, shadow: None }
+        Self { rows: Arc::new([row(), row()]), secret, limit, scratch_copy: None }
     }
 
-    /// The same shares, for a trace that changes none of them.
-    pub(super) fn shadow(&self) -> Self {
-        Self { rows: Arc::clone(&self.rows), secret: self.secret, limit: self.limit, shadow: Some(Mutex::default()) }
+    /// The same quotas, for a trace that changes none of them.
+    pub(super) fn scratch_copy(&self) -> Self {
+        Self {
+            rows: Arc::clone(&self.rows),
+            secret: self.secret,
+            limit: self.limit,
+            scratch_copy: Some(Mutex::default()),
+        }
     }
 
     #[inline]
@@ -52,12 +57,12 @@ impl SourceShares {
     /// Whether a proxy may hold one flow more.
     #[cold]
     pub(super) fn allows_proxy(&self, source: [u64; 2]) -> bool {
-        self.is_below(source, self.limit.saturating_mul(PROXY_SHARES))
+        self.is_below(source, self.limit.saturating_mul(PROXY_QUOTA_FACTOR))
     }
 
     #[inline]
     fn is_below(&self, source: [u64; 2], limit: u32) -> bool {
-        let gone = match &self.shadow {
+        let gone = match &self.scratch_copy {
             None => 0,
             Some(removed) => removed.lock().iter().filter(|other| **other == source).count() as u32,
         };
@@ -65,7 +70,7 @@ impl SourceShares {
     }
 
     pub(super) fn add(&self, source: [u64; 2]) {
-        if self.shadow.is_some() {
+        if self.scratch_copy.is_some() {
             return;
         }
         for cell in self.cells(source) {
@@ -74,7 +79,7 @@ impl SourceShares {
     }
 
     pub(super) fn remove(&self, source: [u64; 2]) {
-        if let Some(removed) = &self.shadow {
+        if let Some(removed) = &self.scratch_copy {
             removed.lock().push(source);
             return;
         }

@@ -132,7 +132,7 @@ impl Conntrack {
                 .filter(|(_, entry)| entry.expires > now)
                 .filter(|(_, entry)| selector.matches(&entry.original.tuple(), peer_of(entry)))
                 .take(limit - flows.len())
-                .map(|(_, entry)| snapshot(entry, self.slot_of(entry), now));
+                .map(|(_, entry)| snapshot(entry, self.offload_slot(entry), now));
             flows.extend(chosen);
             if flows.len() >= limit {
                 break;
@@ -160,7 +160,7 @@ impl Conntrack {
         for shard in &self.shards {
             let is_live = |(_, entry): &(u32, &FlowEntry)| entry.expires > now;
             flows.extend(
-                shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, self.slot_of(entry), now)),
+                shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, self.offload_slot(entry), now)),
             );
             flows.drain(..).for_each(|flow| visit(&flow));
         }
@@ -178,7 +178,7 @@ impl Conntrack {
                 .collect();
             killed += chosen.len();
             for slot in chosen {
-                shard.remove(slot, &self.shares);
+                shard.remove(slot, &self.source_quotas);
             }
         }
         killed

@@ -4,7 +4,7 @@
 //! source. One that had nothing queued goes first. This is deficit round robin (Shreedhar and Varghese, SIGCOMM 1995)
 //! with the lists of FQ-CoDel (RFC 8290, section 4.1), applied first to sources and then to the flows of each.
 
-mod even;
+mod mean_usage;
 mod round_robin;
 
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use overlay_wire::packet::{Headers, Transport};
 
 use crate::conntrack::FlowKey;
-pub use even::EvenShares;
+pub use mean_usage::EvenShares;
 use round_robin::DeficitRoundRobin;
 
 /// The number of source queues. Containers of one host, which share an IPv4 /24 or IPv6 /64, collide only if there are

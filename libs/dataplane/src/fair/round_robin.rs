@@ -40,13 +40,13 @@ impl DeficitRoundRobin {
     }
 
     /// The next member in turn that has packets queued.
-    pub(super) fn next(&mut self, has_some: impl Fn(u8) -> bool) -> Option<u8> {
+    pub(super) fn next(&mut self, has_packets: impl Fn(u8) -> bool) -> Option<u8> {
         loop {
             let is_fresh = !self.fresh.is_empty();
             let list = if is_fresh { &mut self.fresh } else { &mut self.others };
             let member = list.pop_front()?;
             let state = &mut self.members[usize::from(member)];
-            if !has_some(member) {
+            if !has_packets(member) {
                 // While others wait, a fresh member stays listed for a round, so that it cannot always go first by
                 // sending a little at a time.
                 state.is_listed = is_fresh && !self.others.is_empty();

@@ -1,4 +1,4 @@
-//! Finds the flows that pass only because a policy is on audit, and formats them for the log.
+//! Finds the flows that pass only because a policy is in audit mode (it logs instead of dropping), and formats them for the log.
 //!
 //! A flow is logged once a minute. Each source has a share of the lines, and suppressed lines are counted in a line of its own.
 
@@ -15,11 +15,11 @@ use crate::policy::FlowTuple;
 use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner, FlowAge, PodVerdict};
 
 /// The log rate of a node.
-const LINES: Rate = Rate { per_second: 10, burst: 200 };
+const LINE_RATE: Rate = Rate { per_second: 10, burst: 200 };
 /// The same flow is logged again after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 /// The most lines per source within `REPEAT_AFTER`.
-pub(super) const SOURCE_SHARE: usize = 30;
+pub(super) const MAX_LINES_PER_SOURCE: usize = 30;
 /// How long a line waits for the name of another node's pod.
 const NAME_WAIT: Duration = Duration::from_secs(2);
 /// The minimum interval between two summaries of suppressed lines.
@@ -27,7 +27,7 @@ const SUMMARY_EVERY: Duration = Duration::from_secs(10);
 /// The least time between two reviews of the live connections. Each is a pass over the flow table.
 const REVIEW_EVERY: Duration = Duration::from_secs(2);
 /// How often a review is repeated for connections whose pods were not known.
-const MAX_REPEATS: u8 = 2;
+const MAX_REVIEW_REPEATS: u8 = 2;
 /// The most addresses that are asked for at once.
 const MAX_UNKNOWN: usize = 512;
 
@@ -53,7 +53,7 @@ pub(super) struct AuditLog {
     /// Recent lines, by source. The bucket bounds their number.
     recent: BTreeMap<IpAddr, Vec<LoggedLine>>,
     waiting: Vec<PendingLine>,
-    left_out: u64,
+    suppressed: u64,
     next_summary: Instant,
     /// The pod policy whose findings about live connections have been logged.
     reviewed: Arc<CompiledPodPolicy>,
@@ -87,10 +87,10 @@ impl AuditLog {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             counts: [0; 2],
-            bucket: TokenBucket::full(LINES, now),
+            bucket: TokenBucket::full(LINE_RATE, now),
             recent: BTreeMap::new(),
             waiting: Vec::new(),
-            left_out: 0,
+            suppressed: 0,
             next_summary: now,
             reviewed: Arc::default(),
             review: None,
@@ -120,7 +120,7 @@ impl AuditLog {
         for (direction, why) in findings(pod_policy, tuple, FlowAge::New) {
             self.counts[direction as usize] += u64::from(count);
             if !self.log(pod_policy, tuple, "would be dropped", why, now) {
-                self.left_out += u64::from(count);
+                self.suppressed += u64::from(count);
             }
         }
     }
@@ -137,7 +137,7 @@ impl AuditLog {
         let before = std::mem::replace(&mut self.reviewed, Arc::clone(pod_policy));
         let is_incomplete = std::mem::take(&mut self.is_review_incomplete);
         self.review = match self.review.take() {
-            Some((earlier, repeats)) if is_incomplete && repeats < MAX_REPEATS => Some((earlier, repeats + 1)),
+            Some((earlier, repeats)) if is_incomplete && repeats < MAX_REVIEW_REPEATS => Some((earlier, repeats + 1)),
             _ if Arc::ptr_eq(before.policies(), pod_policy.policies()) => None,
             _ => {
                 let all = pod_policy.policies().all();
@@ -164,7 +164,7 @@ impl AuditLog {
             if !findings(before, tuple, FlowAge::Established).contains(&finding)
                 && !self.log(pod_policy, tuple, "is open and would be cut", finding.1, now)
             {
-                self.left_out += 1;
+                self.suppressed += 1;
             }
         }
     }
@@ -199,9 +199,9 @@ impl AuditLog {
             lines.push(AuditLine::Flow { subject, cause: std::mem::take(cause) });
             false
         });
-        if self.left_out > 0 && now >= self.next_summary {
+        if self.suppressed > 0 && now >= self.next_summary {
             self.next_summary = now + SUMMARY_EVERY;
-            lines.push(AuditLine::LeftOut(std::mem::take(&mut self.left_out)));
+            lines.push(AuditLine::LeftOut(std::mem::take(&mut self.suppressed)));
         }
         lines
     }
@@ -220,7 +220,7 @@ impl AuditLog {
         if recent.iter().any(|line| line.tuple == tuple && line.why == why) {
             return true;
         }
-        if recent.len() >= SOURCE_SHARE || !self.bucket.take(LINES, 1, now) {
+        if recent.len() >= MAX_LINES_PER_SOURCE || !self.bucket.take(LINE_RATE, 1, now) {
             return false;
         }
         self.want_ends(pod_policy, &tuple);
@@ -243,9 +243,9 @@ impl AuditLog {
 /// The directions in which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
 fn findings(pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
     let verdicts = pod_policy.judge(tuple, age);
-    let audited = verdicts.rulings().filter_map(|(direction, verdict)| match verdict {
+    let audited = verdicts.by_direction().filter_map(|(direction, verdict)| match verdict {
         PodVerdict::Audited(source) if verdicts.obstacle().is_none() => {
-            Some((direction, pod_policy.policies().denial_words(direction, source)))
+            Some((direction, pod_policy.policies().describe_denial(direction, source)))
         }
         _ => None,
     });
@@ -266,5 +266,5 @@ fn describe_end(pod_policy: &CompiledPodPolicy, address: IpAddr) -> Option<Strin
 /// Whether a verdict depends on the unknown labels of a remote pod.
 fn is_undecided(pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, age: FlowAge) -> bool {
     let needs_labels = |(_, verdict)| matches!(verdict, PodVerdict::AwaitsCounterpart(_) | PodVerdict::Undecided(_));
-    pod_policy.judge(tuple, age).rulings().any(needs_labels)
+    pod_policy.judge(tuple, age).by_direction().any(needs_labels)
 }

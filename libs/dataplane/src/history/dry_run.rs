@@ -122,9 +122,10 @@ impl PolicyVersions {
         }
         match (outcomes, after.obstacle()) {
             ([Some(false), Some(false)] | [Some(true), Some(true)], _) => FlowComparison::Same,
-            ([_, Some(false)], Some((direction, verdict))) if before.obstacle().is_none() => {
-                FlowComparison::Differs(ChangeEffect::Forbidden, self.after.policies.ruling_words(direction, verdict))
-            }
+            ([_, Some(false)], Some((direction, verdict))) if before.obstacle().is_none() => FlowComparison::Differs(
+                ChangeEffect::Forbidden,
+                self.after.policies.describe_verdict(direction, verdict),
+            ),
             ([Some(false), Some(true)], _) => {
                 FlowComparison::Differs(ChangeEffect::Allowed, self.describe_opening(&before, &after))
             }
@@ -134,10 +135,10 @@ impl PolicyVersions {
 
     /// Says why the directions that denied the flow now allow it.
     fn describe_opening(&self, before: &PodVerdicts, after: &PodVerdicts) -> String {
-        let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
+        let opened = before.by_direction().zip(after.by_direction()).filter(|((_, before), _)| !before.allows());
         let reasons = opened.map(|(_, (direction, verdict))| match verdict {
             PodVerdict::Open => format!("no policy would restrict its {direction}"),
-            verdict => self.after.policies.ruling_words(direction, verdict),
+            verdict => self.after.policies.describe_verdict(direction, verdict),
         });
         reasons.collect::<Vec<_>>().join("; ")
     }

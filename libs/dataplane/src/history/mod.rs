@@ -2,7 +2,7 @@
 //!
 //! All histories keep the workers' flow events in one kind of table. None of this runs on the packet path.
 //!
-//! - On request, any host keeps a [`ActiveRecording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
+//! - On request, any host keeps an [`ActiveRecording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
 //!   makes rules of them, and [`replay`] shows them to the filter of another policy.
 //! - On a Kubernetes node, the [`FlowObserver`] always keeps the last hour, with the pods at both ends as they were, and reports the flows
 //!   that only pass because a policy is on audit. [`try_policies`] shows them to other network policies.
@@ -52,11 +52,11 @@ pub use crate::former_names::history::*;
 /// How often the flow table is searched for long connections, and the store for entries that are too old.
 const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// The active time after which a connection counts as long. Shorter ones are covered by their flow event.
-const LONG: Duration = Duration::from_secs(5);
+const LONG_CONNECTION: Duration = Duration::from_secs(5);
 /// The interval between requests for an unknown pod.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// The most addresses that are asked for within [`ASK_AGAIN_AFTER`].
-const MAX_ASKED: usize = 1024;
+const MAX_POD_REQUESTS: usize = 1024;
 
 /// Watches the flows of one node.
 #[derive(Debug)]
@@ -66,10 +66,10 @@ pub struct FlowObserver {
     audit: AuditLog,
     next_scan: Instant,
     /// The addresses of unknown pods, and when each was asked for.
-    asked: BTreeMap<IpAddr, Instant>,
+    requested_at: BTreeMap<IpAddr, Instant>,
 }
 
-/// A copy of what an [`FlowObserver`] remembers.
+/// A copy of what a [`FlowObserver`] remembers.
 #[derive(Debug)]
 pub struct HistorySnapshot {
     /// The time since observation began, which may exceed the history's window.
@@ -89,12 +89,12 @@ impl FlowObserver {
             store: HistoryStore::new(now),
             audit: AuditLog::new(now),
             next_scan: now,
-            asked: BTreeMap::new(),
+            requested_at: BTreeMap::new(),
         }
     }
 
     /// Records a worker's flow events. `pod_policy` is the active one.
-    pub fn handle_sightings(&mut self, batch: &FlowEventBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
+    pub fn handle_flow_events(&mut self, batch: &FlowEventBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
         let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);
         for event in &batch.sightings {
@@ -121,14 +121,17 @@ impl FlowObserver {
 
     /// Runs the work that is due. Call it about once a second, and after flow events.
     pub fn handle_timeout(&mut self, tables: &PacketTables, conntrack: &Conntrack, now: Instant) {
-        let Some(pod_policy) = tables.policy.gates() else { return };
+        let Some(pod_policy) = tables.policy.pod_policy() else { return };
         self.store.resolve(pod_policy, now);
         if now >= self.next_scan {
             self.scan(tables, conntrack, now);
         }
         if let Some(before) = self.audit.poll_review(pod_policy, now) {
             conntrack.visit_flows(now, |flow| {
-                if is_open(flow) && flow.idle < WINDOW && decider(tables, &flow.tuple) != Some(DecidingPolicy::Rules) {
+                if is_open(flow)
+                    && flow.idle < WINDOW
+                    && deciding_policy(tables, &flow.tuple) != Some(DecidingPolicy::Rules)
+                {
                     self.audit.handle_live_flow([pod_policy, &before], &flow.tuple, now);
                 }
             });
@@ -139,28 +142,28 @@ impl FlowObserver {
     ///
     /// An idle connection is left out, because its entry may have outlived its pod, whose address another pod has now.
     pub fn scan(&mut self, tables: &PacketTables, conntrack: &Conntrack, now: Instant) {
-        let Some(pod_policy) = tables.policy.gates() else { return };
+        let Some(pod_policy) = tables.policy.pod_policy() else { return };
         self.next_scan = now + SCAN_EVERY;
         self.store.expire(now);
         let observed_within = now.saturating_duration_since(self.since).min(WINDOW);
         conntrack.visit_flows(now, |flow| {
-            if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG && is_open(flow) {
+            if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG_CONNECTION && is_open(flow) {
                 let count = FlowObservation::Alive { idle: flow.idle, uncounted: (flow.age > observed_within).into() };
                 // The pod policy waits for labels only after the rules have passed the flow on.
-                let decider = decider(tables, &flow.tuple).unwrap_or(DecidingPolicy::Gates);
-                self.store.insert([pod_policy, pod_policy], &flow.tuple, decider, count, now);
+                let deciding_policy = deciding_policy(tables, &flow.tuple).unwrap_or(DecidingPolicy::Gates);
+                self.store.insert([pod_policy, pod_policy], &flow.tuple, deciding_policy, count, now);
             }
         });
     }
 
-    /// The addresses whose pods should be asked for now.
-    pub fn poll_wanted(&mut self, now: Instant) -> Vec<IpAddr> {
-        self.asked.retain(|_, at| now.saturating_duration_since(*at) < ASK_AGAIN_AFTER);
+    /// The addresses of unknown pods whose details should be requested now.
+    pub fn poll_pod_queries(&mut self, now: Instant) -> Vec<IpAddr> {
+        self.requested_at.retain(|_, at| now.saturating_duration_since(*at) < ASK_AGAIN_AFTER);
         let unknown = self.audit.take_unknown().into_iter().chain(self.store.unknown());
         let mut needed = Vec::new();
         for address in unknown {
-            if self.asked.len() < MAX_ASKED && !self.asked.contains_key(&address) {
-                self.asked.insert(address, now);
+            if self.requested_at.len() < MAX_POD_REQUESTS && !self.requested_at.contains_key(&address) {
+                self.requested_at.insert(address, now);
                 needed.push(address);
             }
         }
@@ -198,7 +201,7 @@ fn is_open(flow: &FlowSnapshot) -> bool {
 }
 
 /// The decider of a tracked flow; `None` while labels are missing.
-fn decider(tables: &PacketTables, tuple: &FlowTuple) -> Option<DecidingPolicy> {
+fn deciding_policy(tables: &PacketTables, tuple: &FlowTuple) -> Option<DecidingPolicy> {
     let origin = if let Some(OwnerLocation::Peer(peer)) = tables.owner(tuple.src) {
         PacketOrigin::Peer(peer)
     } else {

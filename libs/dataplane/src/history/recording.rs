@@ -165,7 +165,7 @@ impl ActiveRecording {
     }
 
     /// Notes the flows that a worker has seen begin.
-    pub fn handle_sightings(
+    pub fn handle_flow_events(
         &mut self,
         batch: &FlowEventBatch,
         describe: impl Fn(&FlowTuple) -> DescribeOutcome,
@@ -223,8 +223,8 @@ impl ActiveRecording {
             |(_, is_refused): &(FlowTuple, bool), it: &mut PendingFlow| *is_refused || now >= it.since + ANSWER_TIME;
         for ((tuple, is_refused), pending) in Vec::from_iter(self.pending.extract_if(is_over)) {
             if let DescribeOutcome::Known(description) = describe(&tuple).or(pending.described) {
-                let fate = if is_refused { RecordedOutcome::Refused } else { RecordedOutcome::Unanswered };
-                self.record(&description, &tuple, (fate, pending.count), unix_now);
+                let outcome = if is_refused { RecordedOutcome::Refused } else { RecordedOutcome::Unanswered };
+                self.record(&description, &tuple, (outcome, pending.count), unix_now);
             }
         }
     }
@@ -234,7 +234,7 @@ impl ActiveRecording {
         &mut self,
         description: &FlowDescription,
         tuple: &FlowTuple,
-        (fate, count): (RecordedOutcome, u64),
+        (outcome, count): (RecordedOutcome, u64),
         unix_now: u64,
     ) {
         let FlowDescription { ends, defaults, is_counted, refused_by } = description;
@@ -242,14 +242,14 @@ impl ActiveRecording {
             defaults: *defaults,
             count: if *is_counted { count } else { 0 },
             refused_by: *refused_by,
-            ..RecordedFlow::new(tuple.protocol, tuple.dst_port, fate)
+            ..RecordedFlow::new(tuple.protocol, tuple.dst_port, outcome)
         };
         if self.insert(ends.each_ref(), flow).is_some() {
             return;
         }
 
         let coverage = &mut self.table.recorded.coverage;
-        if fate.is_wanted() {
+        if outcome.should_be_allowed() {
             coverage.full_since.get_or_insert(unix_now);
         } else {
             coverage.lacks_failures = true;
@@ -258,7 +258,7 @@ impl ActiveRecording {
 
     /// Returns `None` if there is no room.
     fn insert(&mut self, [from, to]: [&RecordedEnd; 2], flow: RecordedFlow) -> Option<()> {
-        let (class, part) = if flow.fate.is_wanted() { (0, 1) } else { (1, FAILURES_PART) };
+        let (class, part) = if flow.fate.should_be_allowed() { (0, 1) } else { (1, FAILURES_PART) };
         let between = flow.between.unwrap_or([from, to].map(|end| Prefix::host(end.address)));
         let from = self.table.index_of(from, MAX_END_BYTES / part)?;
         let of_source = self.by_source.get(&from).map_or(0, |counts| counts[class]);

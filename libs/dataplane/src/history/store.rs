@@ -13,7 +13,7 @@ use overlay_wire::policy::recorded::{RecordedEnd, RecordedFlow, RecordedOutcome}
 
 use super::ends::{HistoryEnd, describe, is_own_pod, is_unknown_pod};
 use super::interleave::interleave_by_owner;
-use super::table::{FlowTable, RowLookup, bytes_of, kind_of};
+use super::table::{FlowTable, RowLookup, end_size, kind_of};
 use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
 use crate::policy::{DecidingPolicy, FlowTuple};
 
@@ -268,7 +268,7 @@ impl HistoryStore {
 }
 
 fn weight(ends: [&RecordedEnd; 2]) -> usize {
-    1 + ends.into_iter().map(bytes_of).sum::<usize>() / WEIGHT_BYTES
+    1 + ends.into_iter().map(end_size).sum::<usize>() / WEIGHT_BYTES
 }
 
 impl RowUse {

@@ -40,7 +40,7 @@ pub enum SuggestionScope<'a> {
     Missing,
 }
 
-/// What a suggestion must know beside the recordings.
+/// The inputs of a suggestion, other than the recordings.
 #[derive(Debug, Clone, Default)]
 pub struct SuggestionContext {
     /// The text of the present policy.
@@ -108,7 +108,7 @@ fn exceptions(file: &PresentFile, recordings: &[HostRecording]) -> NeededExcepti
     let mut names = BTreeSet::new();
     for recording in recordings {
         let [mut of_whole, mut of_refusals] = filters.each_ref().map(|filter| FlowEvaluator::new(filter, recording));
-        for (flow, ends) in recording.flows().filter(|(flow, _)| flow.fate.is_wanted()) {
+        for (flow, ends) in recording.flows().filter(|(flow, _)| flow.fate.should_be_allowed()) {
             let without = of_refusals.decide(flow, ends);
             let is_entry_point = closes_entry_points && flow.passes_under(DefaultPolicy::Deny);
             if !is_entry_point
@@ -175,7 +175,7 @@ fn collect(
             if matches!(verdict, ReplayVerdict::Passes(_)) {
                 continue;
             } else if let Some(rule) = refusal {
-                if flow.fate.is_wanted() {
+                if flow.fate.should_be_allowed() {
                     lines.warn("Some flows that work now get no rule, because an earlier one refuses them.".to_owned());
                 }
                 lines.leave_out(format!("the rule `{rule}` refuses them."), flow, source, to, destination);

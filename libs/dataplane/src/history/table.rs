@@ -1,6 +1,8 @@
-//! The table in which every history keeps its flows: a recording, the findings of a shadow policy, and the last hour of a node.
+//! The table in which every history keeps its flows: a recording, the findings of a shadow policy (one that is evaluated but not
+//! enforced), and the last hour of a Kubernetes node.
 //!
-//! Ends that no selector tells apart are kept once. A *kind* of flow is two ends, a protocol, a port and an outcome. It has a row for
+//! An *end* is a flow's source or destination. Ends that no rule's selector tells apart, such as replicas, are kept once.
+//! A *kind* of flow is two ends, a protocol, a port and an outcome. It has a row for
 //! each of its first pairs of addresses, because rules can name those too, and its last row stands for all further ones. Rows are only
 //! appended, so a reader can page by position.
 
@@ -46,12 +48,12 @@ impl RowLookup {
 impl FlowTable {
     /// The index of an end. A new one is added if all ends then have at most `max_bytes`.
     pub(super) fn index_of(&mut self, end: &RecordedEnd, max_bytes: usize) -> Option<u32> {
-        let id = identity(end);
+        let id = end_fingerprint(end);
         if let Some(index) = self.end_indexes.get(&id) {
             return Some(*index);
         }
 
-        let bytes = bytes_of(end);
+        let bytes = end_size(end);
         (self.end_bytes + bytes <= max_bytes).then(|| {
             self.end_bytes += bytes;
             self.recorded.ends.push(end.clone());
@@ -64,9 +66,9 @@ impl FlowTable {
         let kind = kind_of(&flow);
         let id = fingerprint(&(kind, between));
         let rows = self.kinds.get(&kind).copied();
-        let crowded = rows.filter(|(count, _)| *count >= max_rows).map(|(_, last)| last);
-        if let Some(index) = self.row_indexes.get(&id).copied().or(crowded).map(|it| it as usize) {
-            let [from, to] = self.between(&self.recorded.flows[index]);
+        let overflow_row = rows.filter(|(count, _)| *count >= max_rows).map(|(_, last)| last);
+        if let Some(index) = self.row_indexes.get(&id).copied().or(overflow_row).map(|it| it as usize) {
+            let [from, to] = self.address_ranges(&self.recorded.flows[index]);
             let widened = [from.widened_to(&between[0]), to.widened_to(&between[1])];
             let row = &mut self.recorded.flows[index];
             row.count = row.count.saturating_add(flow.count);
@@ -81,7 +83,7 @@ impl FlowTable {
 
         let index = self.recorded.flows.len();
         let row = RecordedFlow { between: None, ..flow };
-        let between = (between != self.between(&row)).then_some(between);
+        let between = (between != self.address_ranges(&row)).then_some(between);
         self.recorded.flows.push(RecordedFlow { between, ..row });
         self.row_indexes.insert(id, index as u32);
         self.kinds.insert(kind, (rows.map_or(0, |(count, _)| count) + 1, index as u32));
@@ -93,7 +95,7 @@ impl FlowTable {
         [row.from, row.to].map(|index| &self.recorded.ends[index as usize])
     }
 
-    fn between(&self, row: &RecordedFlow) -> [Prefix; 2] {
+    fn address_ranges(&self, row: &RecordedFlow) -> [Prefix; 2] {
         row.between.unwrap_or_else(|| self.ends(row).map(|end| Prefix::host(end.address)))
     }
 }
@@ -104,7 +106,7 @@ pub(super) fn kind_of(flow: &RecordedFlow) -> u64 {
 }
 
 /// The approximate memory of an end.
-pub(super) fn bytes_of(end: &RecordedEnd) -> usize {
+pub(super) fn end_size(end: &RecordedEnd) -> usize {
     let of_pod = end.pod.iter().flat_map(|it| it.labels.iter().chain(&it.namespace_labels));
     let labels = end.labels.iter().chain(of_pod).flat_map(|(key, value)| [key, value]);
     let ports = end.pod.iter().flat_map(|it| &it.ports).map(|(name, ..)| name);
@@ -116,7 +118,7 @@ pub(super) fn bytes_of(end: &RecordedEnd) -> usize {
 }
 
 /// The fingerprint of what tells an end from others. Replicas differ only in their names and addresses.
-fn identity(end: &RecordedEnd) -> u64 {
+fn end_fingerprint(end: &RecordedEnd) -> u64 {
     let RecordedEnd {
         role,
         address,
@@ -131,10 +133,10 @@ fn identity(end: &RecordedEnd) -> u64 {
         circumstance,
         pod,
     } = end;
-    let own = (!end.is_one_of_many()).then(|| (address, (*role == RecordedEndKind::Device).then_some(name)));
+    let own_identity = (!end.is_one_of_many()).then(|| (address, (*role == RecordedEndKind::Device).then_some(name)));
     let networks = Vec::from_iter(siblings.iter().map(|(_, network)| network));
     fingerprint(&(
-        (role, address.is_ipv4(), own, host, network, labels),
+        (role, address.is_ipv4(), own_identity, host, network, labels),
         (services, domains, aliases, networks, circumstance, pod),
     ))
 }

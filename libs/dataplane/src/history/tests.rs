@@ -114,7 +114,7 @@ impl Node {
         };
         let pod_policy = PodPolicyBuilder::new(Arc::new(OneName))
             .build(&Arc::new(NetworkPolicySet::compile(&self.tables)), &population);
-        self.world.tables.policy = self.world.tables.policy.clone().with_gates(Some(Arc::new(pod_policy)));
+        self.world.tables.policy = self.world.tables.policy.clone().with_pod_policy(Some(Arc::new(pod_policy)));
         self.world.tables.revision += 1;
     }
 
@@ -134,9 +134,9 @@ impl Node {
     fn step(&mut self) {
         self.world.now += FLOW_EVENT_DELAY;
         let World { tables, engine, now, .. } = &mut self.world;
-        let pod_policy = tables.policy.gates().unwrap();
-        if let Some(batch) = engine.take_sightings(*now) {
-            self.observer.handle_sightings(&batch, pod_policy, *now);
+        let pod_policy = tables.policy.pod_policy().unwrap();
+        if let Some(batch) = engine.take_flow_events(*now) {
+            self.observer.handle_flow_events(&batch, pod_policy, *now);
         }
         self.observer.handle_timeout(tables, engine.conntrack(), *now);
         self.lines.extend(self.observer.poll_audit(pod_policy, *now).into_iter().map(|line| match line {
@@ -174,7 +174,7 @@ fn denied_flow_is_noted_with_its_rule_and_not_again_as_a_drop() {
     let headers = overlay_wire::packet::Headers::parse(&packet).unwrap();
     world.engine.note_drop(&headers, reason, world.now);
     world.engine.note_drop(&headers, crate::DropReason::RateLimit, world.now);
-    let batch = world.engine.take_sightings(world.now + FLOW_EVENT_DELAY).unwrap();
+    let batch = world.engine.take_flow_events(world.now + FLOW_EVENT_DELAY).unwrap();
     let rules: Vec<_> = batch.sightings.iter().map(|it| it.fate.decision.by).collect();
     let reasons: Vec<_> = batch.drops.iter().map(|it| it.fate).collect();
     assert_eq!((rules, reasons), (vec![crate::policy::DecidedBy::Rule(0)], vec![crate::DropReason::RateLimit]));
@@ -186,11 +186,11 @@ fn flows_that_differ_in_the_source_port_are_one_sighting() {
     let mut node = Node::new("default members");
     (0..50).for_each(|_| assert_eq!(node.send(WEB, DB, 53), Verdict::Forward(H2)));
     node.send(WEB, DB, 54);
-    assert!(node.world.engine.take_sightings(node.world.now).is_none());
-    let due = node.world.engine.sightings_due_at().unwrap();
-    let batch = node.world.engine.take_sightings(due).unwrap();
+    assert!(node.world.engine.take_flow_events(node.world.now).is_none());
+    let due = node.world.engine.flow_events_due_at().unwrap();
+    let batch = node.world.engine.take_flow_events(due).unwrap();
     assert_eq!(batch.sightings.iter().map(|it| (it.tuple.dst_port, it.count)).collect::<Vec<_>>(), [(53, 50), (54, 1)]);
-    assert_eq!(node.world.engine.sightings_due_at(), None);
+    assert_eq!(node.world.engine.flow_events_due_at(), None);
 }
 
 #[test]
@@ -290,8 +290,8 @@ fn unknown_pod_is_asked_for_once_and_filled_in_unless_it_comes_late() {
         node.send(WEB, "10.42.2.9", 80);
         let closing = || Some(ingress("late", Vec::new()));
         assert_eq!(node.report("shop/late", closing()).unknown_pods, 1);
-        assert_eq!(node.observer.poll_wanted(node.world.now), [ip("10.42.2.9")]);
-        assert!(node.observer.poll_wanted(node.world.now).is_empty());
+        assert_eq!(node.observer.poll_pod_queries(node.world.now), [ip("10.42.2.9")]);
+        assert!(node.observer.poll_pod_queries(node.world.now).is_empty());
         node.wait(delay);
         node.pods.insert(ip("10.42.2.9"), pod("late", &[("app", "late")]));
         node.rebuild();
@@ -361,7 +361,7 @@ fn scanning_pod_pushes_out_only_its_own_history_and_every_loss_is_counted() {
 #[test]
 fn kind_of_connection_after_the_16384th_evicts_others() {
     let Node { world, mut observer, .. } = Node::new("default members");
-    let pod_policy: &CompiledPodPolicy = world.tables.policy.gates().unwrap();
+    let pod_policy: &CompiledPodPolicy = world.tables.policy.pod_policy().unwrap();
     let mut remember = |ports: std::ops::RangeInclusive<u16>| {
         for dst_port in ports {
             let tuple = FlowTuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
@@ -447,7 +447,7 @@ fn flood_of_audited_flows_is_summed_up_and_hides_no_other_source() {
     node.step();
     let [.., other, summary] = &node.lines[..] else { panic!("{:?}", node.lines) };
     assert!(other.starts_with("shop/web-5d9-bbbbb") && summary == "70 more", "{other}, {summary}");
-    assert_eq!(node.lines.len(), audit::SOURCE_SHARE + 2);
+    assert_eq!(node.lines.len(), audit::MAX_LINES_PER_SOURCE + 2);
 }
 
 #[test]
@@ -460,7 +460,7 @@ fn live_connection_is_logged_once_when_an_audited_policy_arrives_even_if_its_pod
     node.wait(100);
     node.apply("shop/web", audited(egress("web", vec![PolicyPeer::Pods(app("cache"))])));
     node.step();
-    assert_eq!((node.lines.len(), node.observer.poll_wanted(node.world.now)), (0, vec![ip(DB)]));
+    assert_eq!((node.lines.len(), node.observer.poll_pod_queries(node.world.now)), (0, vec![ip(DB)]));
     node.pods.insert(ip(DB), db);
     node.rebuild();
     node.wait(2);

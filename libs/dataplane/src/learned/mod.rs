@@ -205,7 +205,8 @@ impl LearnedTable {
         shards.rotate_left(first);
 
         let due = shards.into_iter().filter_map(|(pod, shard)| {
-            let allowance = |name: &str| pod.addresses.iter().filter_map(|own| policy.lifetime(*own, name)).max();
+            let allowance =
+                |name: &str| pod.addresses.iter().filter_map(|own| policy.domain_lifetime(*own, name)).max();
             let (name, address) = shard.lock().names.poll_renewal(allowance, now)?;
             Some(NameRenewal { pod, name, is_ipv4: address.is_ipv4() })
         });

@@ -1,6 +1,6 @@
 //! Rules about domains, and the flows that they match.
 //!
-//! Only a container's own host knows which addresses DNS has given it. The host through which it leaves the cluster takes its word.
+//! Only a container's own host knows which addresses DNS has given it. The host through which it leaves the cluster trusts its decision.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,7 +24,7 @@ pub(crate) struct DomainIndex {
     renewing: RuleBits,
 }
 
-/// What the filter needs to know beside the rules.
+/// The inputs of domain rules: the containers' DNS answers, and the owners of addresses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DomainContext {
     learned: Option<Arc<dyn LearnedNames>>,
@@ -156,10 +156,10 @@ impl CompiledPolicy {
     }
 
     /// For how long the rules allow a container of this host the addresses of a name, if they do.
-    pub(crate) fn lifetime(&self, container: IpAddr, name: &str) -> Option<DomainLifetime> {
+    pub(crate) fn domain_lifetime(&self, container: IpAddr, name: &str) -> Option<DomainLifetime> {
         let covering = RuleBits::from_unsorted(self.matcher.domains.as_ref()?.covering(name).collect());
         let rules =
-            self.matcher.source(container).among([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));
+            self.matcher.source(container).also_in([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));
         let allowing = rules.filter(|rule| rule.action == FilterAction::Allow);
         allowing.map(|rule| if rule.options.renew { DomainLifetime::WhileInUse } else { DomainLifetime::ForTtl }).max()
     }

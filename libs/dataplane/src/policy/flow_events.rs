@@ -61,7 +61,7 @@ pub struct PacketEvent<Fate> {
 pub struct FlowEventBatch {
     /// A node's pod policy at the first flow, which still includes pods that have since ended.
     pub gates: Option<Arc<CompiledPodPolicy>>,
-    /// The new flows, allowed or not.
+    /// The flow events of new flows, allowed or not.
     pub sightings: Vec<PacketEvent<FlowDecision>>,
     /// How many more flows did not fit.
     pub missed: u64,
@@ -148,7 +148,7 @@ impl CompiledPolicy {
             DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => return None,
             DecidedBy::Rule(_) | DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Node) => false,
             DecidedBy::Default(_) => decision.allows(),
-            DecidedBy::Gate(_) => self.by_default(tuple, from, to).allows(),
+            DecidedBy::Gate(_) => self.default_decision(tuple, from, to).allows(),
         };
         Some(if is_up_to_pod_policy { DecidingPolicy::Gates } else { DecidingPolicy::Rules })
     }

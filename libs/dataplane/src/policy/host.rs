@@ -12,11 +12,12 @@ use overlay_wire::policy::{
     DefaultPolicy, FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector,
 };
 
-use super::host_rule::{HostRule, LocalEnds, is_label, within};
+use super::host_rule::{HostRule, LocalEnds, is_label, within_containers};
 use super::pod_policy::{CompiledPodPolicy, KernelPath, PodGroup, PodsOnNode};
 use super::selector::{AddressSet, is_suspended};
 use super::{
-    FilterDecision, FlowTuple, HostResolver, ProxyPorts, PublishedPortTable, SenderRules, ServedPorts, default, joined,
+    FilterDecision, FlowTuple, HostResolver, ProxyPorts, PublishedPortTable, SenderRules, ServedPorts, default,
+    merge_port_ranges,
 };
 use crate::end::EndClass;
 
@@ -106,7 +107,7 @@ impl HostPolicy {
         let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..self };
         let ends = LocalEnds::new(set, hosts, containers);
         let awaited = &ends.awaited;
-        policy.senders = SenderRules::near_and_far(set, &ends, self.is_node);
+        policy.senders = SenderRules::for_local_and_remote_targets(set, &ends, self.is_node);
         let own: Vec<_> = containers.iter().filter_map(|it| hosts.identities()?.labels(it.host_address())).collect();
         let may_be_host = |selector: &Selector| match selector {
             Selector::Label { key, value } if !self.is_node => own.iter().any(|labels| labels.get(key) == Some(value)),
@@ -122,13 +123,13 @@ impl HostPolicy {
             }
             let (from, to) = (ends.resolve(&rule.from), ends.resolve(&rule.to));
             if rule.options.http.is_some() {
-                let perhaps = if is_label(&rule.to) { &awaited[..] } else { &[] };
+                let possible = if is_label(&rule.to) { &awaited[..] } else { &[] };
                 let sources = match &from {
                     _ if !from_host => AddressSet::Prefixes(Vec::new()),
                     Some(addresses) if !is_label(&rule.from) => addresses.clone(),
                     _ => AddressSet::Any,
                 };
-                policy.guard(rule, sources, to.as_ref(), perhaps, containers);
+                policy.add_guarded_ports(rule, sources, to.as_ref(), possible, containers);
             }
             let (Some(from), Some(to)) = (from, to) else { continue };
             let mut lines = vec![(from, to, rule.action, rule.options.clone())];
@@ -136,8 +137,8 @@ impl HostPolicy {
             // allow it, the later rules decide in the meantime.
             if rule.action != FilterAction::Allow && !awaited.is_empty() && (is_label(&rule.from) || is_label(&rule.to))
             {
-                let perhaps = ends.resolve_with_awaited(&rule.from).zip(ends.resolve_with_awaited(&rule.to));
-                lines.extend(perhaps.map(|(from, to)| (from, to, FilterAction::Deny, RuleOptions::default())));
+                let possible = ends.resolve_with_awaited(&rule.from).zip(ends.resolve_with_awaited(&rule.to));
+                lines.extend(possible.map(|(from, to)| (from, to, FilterAction::Deny, RuleOptions::default())));
             }
             for (from, to, action, options) in lines {
                 let mut keep = |from: AddressSet,
@@ -151,7 +152,7 @@ impl HostPolicy {
                         number,
                         action,
                         protocol: rule.protocol,
-                        ports: joined(&rule.ports),
+                        ports: merge_port_ranges(&rule.ports),
                         from: from.minimal(),
                         to: to.minimal(),
                         options: options.clone(),
@@ -159,12 +160,14 @@ impl HostPolicy {
                 };
                 // No proxy checks requests to the host itself. Those to containers go on to the daemon, which decides again.
                 if to_host && rule.options.http.is_some() && !rule.options.audit {
-                    keep(within(&from, containers), to.clone(), FilterAction::Reject, |policy| &mut policy.to_host);
+                    keep(within_containers(&from, containers), to.clone(), FilterAction::Reject, |policy| {
+                        &mut policy.to_host
+                    });
                 } else if to_host && !rule.leaves_connections() {
-                    keep(within(&from, containers), to.clone(), action, |policy| &mut policy.to_host);
+                    keep(within_containers(&from, containers), to.clone(), action, |policy| &mut policy.to_host);
                 }
                 if from_host && !rule.leaves_connections() {
-                    keep(from, within(&to, containers), action, |policy| &mut policy.to_container);
+                    keep(from, within_containers(&to, containers), action, |policy| &mut policy.to_container);
                 }
             }
         }
@@ -172,7 +175,7 @@ impl HostPolicy {
     }
 
     /// Notes the ports that a rule about requests covers, at `to` and at the containers whose labels are awaited.
-    fn guard(
+    fn add_guarded_ports(
         &mut self,
         rule: &FilterRule,
         sources: AddressSet,
@@ -192,7 +195,11 @@ impl HostPolicy {
         if let AddressSet::Prefixes(to) = AddressSet::Prefixes(covered).minimal()
             && !to.is_empty()
         {
-            self.guarded.push(GuardedPorts { to, ports: joined(&rule.ports), is_audited: rule.options.audit });
+            self.guarded.push(GuardedPorts {
+                to,
+                ports: merge_port_ranges(&rule.ports),
+                is_audited: rule.options.audit,
+            });
             self.guarded_sources.push(sources);
         }
     }
@@ -215,7 +222,7 @@ impl HostPolicy {
     #[must_use]
     pub fn with_served(mut self, served: &ServedPorts, networks: &ClusterNetworks) -> Self {
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
-            self.open("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
+            self.open_ports("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
         }
         self
     }
@@ -225,7 +232,7 @@ impl HostPolicy {
     pub fn with_proxy(mut self, proxies: &ProxyPorts, networks: &ClusterNetworks) -> Self {
         for port in proxies.own() {
             let family = Prefix::truncating(port.at.ip(), 0).expect("length 0 fits every family");
-            self.open("proxy", family, &[port.at], networks);
+            self.open_ports("proxy", family, &[port.at], networks);
             self.public_ports.extend(port.public);
         }
         if let AddressSet::Prefixes(blocks) = own_internal_blocks(networks)
@@ -236,7 +243,7 @@ impl HostPolicy {
         self
     }
 
-    fn open(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &ClusterNetworks) {
+    fn open_ports(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &ClusterNetworks) {
         let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
         // A rule without ports would match all of them.
         if ranges.is_empty() || !default::admits(self.default, EndClass::Member) {
@@ -246,7 +253,7 @@ impl HostPolicy {
             number: self.next_number,
             action: FilterAction::Allow,
             protocol: RuleProtocol::TCP,
-            ports: joined(&ranges),
+            ports: merge_port_ranges(&ranges),
             from: AddressSet::Any,
             to: AddressSet::Prefixes(vec![to]),
             options: RuleOptions { name: Some(name.to_owned()), ..RuleOptions::default() },
@@ -277,12 +284,12 @@ impl HostPolicy {
         default::decide(self.default, 6, EndClass::Member, EndClass::Outside).0
     }
 
-    /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress policy reaches
+    /// Adds Kubernetes' pod policy. `own_addresses` are all addresses of this node: a pod with an egress policy reaches
     /// no other.
     #[must_use]
-    pub fn with_gates(self, pod_policy: &CompiledPodPolicy, own_addresses: &[IpAddr]) -> Self {
+    pub fn with_pod_policy(self, pod_policy: &CompiledPodPolicy, own_addresses: &[IpAddr]) -> Self {
         let on_node = PodsOnNode::of(pod_policy);
-        let groups = KernelPath::ALL.map(|crossing| match crossing {
+        let groups = KernelPath::ALL.map(|kernel_path| match kernel_path {
             KernelPath::ToNode => on_node.towards_node(own_addresses),
             KernelPath::FromOverlay => on_node.entered_from_overlay(),
             KernelPath::FromNeighbour => on_node.entered_by_neighbours(&[]),
@@ -290,7 +297,7 @@ impl HostPolicy {
         Self { groups, ..self }
     }
 
-    /// Opens hostPorts to the containers of this node that the ingress policies admit. It must follow [`Self::with_gates`], which leaves
+    /// Opens hostPorts to the containers of this node that the ingress policies admit. It must follow [`Self::with_pod_policy`], which leaves
     /// them closed.
     #[must_use]
     pub fn with_host_ports(mut self, pod_policy: &CompiledPodPolicy, published: &PublishedPortTable) -> Self {
@@ -301,8 +308,8 @@ impl HostPolicy {
 
     /// The pods whose policy the kernel enforces on one path. Other pods are not restricted there.
     #[must_use]
-    pub fn groups(&self, crossing: KernelPath) -> &[PodGroup] {
-        &self.groups[crossing as usize]
+    pub fn groups(&self, kernel_path: KernelPath) -> &[PodGroup] {
+        &self.groups[kernel_path as usize]
     }
 
     /// The explicit rules, which come before the pod policy. On a node too, they include those for flows to its pods.
@@ -320,13 +327,13 @@ impl HostPolicy {
 
     /// The rules on the containers, of any engine, that call a published port of this host's containers.
     #[must_use]
-    pub fn near_senders(&self) -> &SenderRules {
+    pub fn local_target_rules(&self) -> &SenderRules {
         &self.senders[0]
     }
 
     /// The rules on all who call a published port that leads to another host.
     #[must_use]
-    pub fn far_senders(&self) -> &SenderRules {
+    pub fn remote_target_rules(&self) -> &SenderRules {
         &self.senders[1]
     }
 

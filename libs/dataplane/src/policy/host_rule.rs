@@ -108,7 +108,7 @@ pub(super) fn is_label(selector: &Selector) -> bool {
 }
 
 /// The part of `addresses` that can belong to containers.
-pub(super) fn within(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
+pub(super) fn within_containers(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
     match addresses {
         AddressSet::Any => AddressSet::Any,
         AddressSet::Prefixes(prefixes) => {

@@ -53,7 +53,7 @@ pub(super) struct LabelClass {
 }
 
 /// The class of an address without labels.
-pub(super) static WITHOUT: LabelClass = LabelClass { from: RuleBits::EMPTY, to: RuleBits::EMPTY, is_known: true };
+pub(super) static UNLABELLED: LabelClass = LabelClass { from: RuleBits::EMPTY, to: RuleBits::EMPTY, is_known: true };
 
 /// The rules that name a label at one end, ascending.
 #[derive(Debug, Default)]
@@ -61,12 +61,12 @@ struct RulesByLabel(HashMap<String, HashMap<String, Vec<u32>>>);
 
 impl RulesByLabel {
     /// The rules that name any of these labels.
-    fn met(&self, labels: &LabelSet) -> RuleBits {
+    fn matching(&self, labels: &LabelSet) -> RuleBits {
         let named = labels.iter().filter_map(|(key, value)| self.0.get(key)?.get(value));
         RuleBits::from_unsorted(named.flatten().copied().collect())
     }
 
-    fn every(&self) -> RuleBits {
+    fn all_rules(&self) -> RuleBits {
         RuleBits::from_unsorted(self.0.values().flat_map(HashMap::values).flatten().copied().collect())
     }
 }
@@ -85,12 +85,13 @@ impl LabelIndex {
         let Some(identities) = identities.filter(|_| !from.0.is_empty() || !to.0.is_empty()) else {
             return Self::default();
         };
-        let unknown = Arc::new(LabelClass { from: from.every(), to: to.every(), is_known: false });
-        Self { rules: Some(Arc::new(LabelRules { from, to, unknown })), ..Self::default() }.with_identities(identities)
+        let unknown = Arc::new(LabelClass { from: from.all_rules(), to: to.all_rules(), is_known: false });
+        Self { rules: Some(Arc::new(LabelRules { from, to, unknown })), ..Self::default() }
+            .with_address_labels(identities)
     }
 
     /// The index of the same rules for other addresses. Those with unchanged labels keep their classes.
-    pub(super) fn with_identities(&self, identities: &AddressLabels) -> Self {
+    pub(super) fn with_address_labels(&self, identities: &AddressLabels) -> Self {
         let Some(rules) = &self.rules else { return Self::default() };
         let unknown = |prefix: &Prefix| (*prefix, (Arc::clone(&rules.unknown), None));
         let mut entries: Vec<_> = identities.uncertain().iter().map(unknown).collect();
@@ -114,11 +115,11 @@ impl LabelIndex {
     /// The class that an address with these labels would have.
     pub(super) fn class_with(&self, labels: &LabelSet) -> LabelClass {
         let class = |rules: &Arc<LabelRules>| LabelClass {
-            from: rules.from.met(labels),
-            to: rules.to.met(labels),
+            from: rules.from.matching(labels),
+            to: rules.to.matching(labels),
             is_known: true,
         };
-        self.rules.as_ref().map_or_else(|| WITHOUT.clone(), class)
+        self.rules.as_ref().map_or_else(|| UNLABELLED.clone(), class)
     }
 
     /// Whether no rule uses labels.
@@ -129,6 +130,6 @@ impl LabelIndex {
 
     #[inline]
     pub(super) fn class(&self, address: IpAddr) -> &LabelClass {
-        self.class_of.lookup(address).map_or(&WITHOUT, |(class, _)| class)
+        self.class_of.lookup(address).map_or(&UNLABELLED, |(class, _)| class)
     }
 }

@@ -1,4 +1,4 @@
-//! What rules and the pod policy ask about the DNS answers that a container has got.
+//! The interface through which rules and the pod policy look up *learned names*: the DNS answers that a container has got.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The three indexes of a compiled filter and the lookup over them.
+//! The three indexes of a compiled filter (by source, by destination, and by protocol and port) and the lookup over them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use overlay_routing::fib::Fib;
 use super::bits::{RuleBits, RuleUnion, lowest_common};
 use super::devices::DeviceFlow;
 use super::domains::DomainIndex;
-use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
+use super::labels::{LabelClass, LabelIndex, LabelUse, UNLABELLED};
 use super::{FlowEnd, FlowTuple};
 
 #[derive(Clone, Debug, Default)]
@@ -33,8 +33,8 @@ pub(super) struct EndRules<'a> {
 
 impl<'a> EndRules<'a> {
     /// Those that are also in either of two sets, ascending.
-    pub(super) fn among(self, [one, other]: [&'a RuleBits; 2]) -> impl Iterator<Item = u32> {
-        let sets = [self.all, self.all, RuleUnion(one, other, &NONE)];
+    pub(super) fn also_in(self, [one, other]: [&'a RuleBits; 2]) -> impl Iterator<Item = u32> {
+        let sets = [self.all, self.all, RuleUnion(one, other, &NO_RULES)];
         std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
     }
 
@@ -88,7 +88,7 @@ pub(super) struct PortIndex {
     pub(super) rules: Vec<RuleBits>,
 }
 
-static NONE: RuleBits = RuleBits::EMPTY;
+static NO_RULES: RuleBits = RuleBits::EMPTY;
 
 impl RuleMatcher {
     /// The same indexes with other labels.
@@ -119,7 +119,7 @@ impl RuleMatcher {
     #[inline]
     pub(super) fn lookup(&self, tuple: &FlowTuple, labels: LabelUse) -> RuleMatches<'_> {
         let (source, destination) = if self.labels.is_empty() || labels == LabelUse::Ignore {
-            (&WITHOUT, &WITHOUT)
+            (&UNLABELLED, &UNLABELLED)
         } else {
             (self.labels.class(tuple.src), self.labels.class(tuple.dst))
         };
@@ -145,7 +145,7 @@ impl RuleMatcher {
 impl LabelClass {
     #[inline]
     fn uncertain<'a>(&self, rules: &'a RuleBits) -> &'a RuleBits {
-        if self.is_known { &NONE } else { rules }
+        if self.is_known { &NO_RULES } else { rules }
     }
 }
 
@@ -185,7 +185,7 @@ impl<'a> RuleMatches<'a> {
 
     /// If a rule is only a possible match, returns the end whose unknown labels it depends on.
     #[inline]
-    pub(super) fn unknown(&self, rule: u32) -> Option<FlowEnd> {
+    pub(super) fn unlabelled_end(&self, rule: u32) -> Option<FlowEnd> {
         let [source, destination] = self.uncertain;
         if source.contains(rule) {
             return Some(FlowEnd::Source);
@@ -204,7 +204,7 @@ impl AddressIndex {
         uncertain: &'a RuleBits,
     ) -> EndRules<'a> {
         let class = self.class_of.lookup(address).and_then(|class| self.classes.get(*class as usize));
-        EndRules { all: RuleUnion(&self.any, class.unwrap_or(&NONE), by_labels), uncertain }
+        EndRules { all: RuleUnion(&self.any, class.unwrap_or(&NO_RULES), by_labels), uncertain }
     }
 }
 
@@ -213,10 +213,10 @@ impl TrafficIndex {
     fn lookup(&self, protocol: u8, port: u16) -> RuleUnion<'_> {
         if let Some((_, index)) = self.ports.iter().find(|(number, _)| *number == protocol) {
             let interval = index.starts.partition_point(|start| *start <= port).saturating_sub(1);
-            return RuleUnion(&self.any, index.rules.get(interval).unwrap_or(&NONE), &NONE);
+            return RuleUnion(&self.any, index.rules.get(interval).unwrap_or(&NO_RULES), &NO_RULES);
         }
         let specific = self.protocols.binary_search_by_key(&protocol, |(number, _)| *number).ok();
-        let specific = specific.and_then(|at| self.protocols.get(at)).map_or(&NONE, |(_, rules)| rules);
-        RuleUnion(&self.any, specific, &NONE)
+        let specific = specific.and_then(|at| self.protocols.get(at)).map_or(&NO_RULES, |(_, rules)| rules);
+        RuleUnion(&self.any, specific, &NO_RULES)
     }
 }

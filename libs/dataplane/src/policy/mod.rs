@@ -76,7 +76,7 @@ use selector::{ResolvedNames, is_name};
 pub use crate::former_names::policy::*;
 
 /// The most possible matches that are examined for one flow.
-const MAX_OPEN_RULES: usize = 64;
+const MAX_UNCERTAIN_RULES: usize = 64;
 
 /// The filter's view of a flow: the translated tuple of its first packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -130,7 +130,7 @@ pub enum DecidedBy {
         /// The end whose labels are missing.
         of: FlowEnd,
     },
-    /// Kubernetes' network policies deny the flow in this direction.
+    /// The pod policy (Kubernetes' network policies) denies the flow in this direction.
     Gate(PolicyDirection),
     /// Nothing yet: Kubernetes' network policies need the labels of the pod at this end.
     PodLabels(FlowEnd),
@@ -160,7 +160,7 @@ pub enum FlowEnd {
 impl FlowEnd {
     /// The address of this end.
     #[must_use]
-    pub fn of(self, tuple: &FlowTuple) -> IpAddr {
+    pub fn address_in(self, tuple: &FlowTuple) -> IpAddr {
         match self {
             Self::Source => tuple.src,
             Self::Destination => tuple.dst,
@@ -310,7 +310,7 @@ pub struct CompiledPolicy {
     hits: record::RuleHits,
     published: PublishedPortTable,
     /// The index of the line `published closed`.
-    closing_rule: Option<u32>,
+    published_closed_rule: Option<u32>,
     served: ServedPorts,
     proxies: ProxyPorts,
     devices: DeviceAccessTable,
@@ -321,7 +321,7 @@ pub struct CompiledPolicy {
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
     /// The ports that rules about requests name, sorted and disjoint.
-    guarded_ports: Vec<PortRange>,
+    request_rule_ports: Vec<PortRange>,
     /// Whether a NetworkPolicy limits requests.
     has_request_policies: bool,
     shadow: Option<Arc<CompiledShadow>>,
@@ -340,11 +340,11 @@ impl CompiledPolicy {
     pub fn recompile(&self, set: &Arc<PolicySet>, hosts: &impl HostResolver) -> Self {
         let is_same = Arc::ptr_eq(&self.set, set) || self.set.rules == set.rules;
         let hits = if is_same { self.hits.clone() } else { record::RuleHits::new(set.rules.len()) };
-        let is_named_allow = |rule: &FilterRule| rule.action == FilterAction::Allow && has_name(rule);
+        let is_named_allow = |rule: &FilterRule| rule.action == FilterAction::Allow && has_named_selector(rule);
         let named_allows = (0u32..).zip(&set.rules).filter(|(_, rule)| is_named_allow(rule)).map(|it| it.0).collect();
         let (names, (matcher, warnings)) = match (&self.names, hosts.identities()) {
             (Some(names), Some(identities)) if is_same && names.are_current(hosts) => {
-                let matcher = self.matcher.with_labels(self.matcher.labels.with_identities(identities));
+                let matcher = self.matcher.with_labels(self.matcher.labels.with_address_labels(identities));
                 (Some(Arc::clone(names)), (matcher, self.warnings.clone()))
             }
             (_, identities) => {
@@ -352,8 +352,8 @@ impl CompiledPolicy {
                 (names, compile::compile(&set.rules, hosts))
             }
         };
-        let guarded_ports = requests::guarded_ports(&set.rules);
-        let closing_rule = senders::closing_rule(set);
+        let request_rule_ports = requests::request_rule_ports(&set.rules);
+        let published_closed_rule = senders::published_closed_rule(set);
         Self {
             set: Arc::clone(set),
             names,
@@ -361,8 +361,8 @@ impl CompiledPolicy {
             warnings,
             hits,
             named_allows,
-            guarded_ports,
-            closing_rule,
+            request_rule_ports,
+            published_closed_rule,
             ..Self::default()
         }
     }
@@ -370,9 +370,9 @@ impl CompiledPolicy {
     /// The same context with no rule, no network policy, and this default.
     pub(crate) fn without_rules(&self, default: DefaultPolicy) -> Self {
         let set = Arc::new(PolicySet { default, rules: Vec::new() });
-        let (matcher, guarded_ports, warnings, named_allows) = Default::default();
-        Self { set, matcher, guarded_ports, warnings, named_allows, closing_rule: None, ..self.clone() }
-            .with_gates(None)
+        let (matcher, request_rule_ports, warnings, named_allows) = Default::default();
+        Self { set, matcher, request_rule_ports, warnings, named_allows, published_closed_rule: None, ..self.clone() }
+            .with_pod_policy(None)
     }
 
     /// Whether both were compiled from the very same value, not just from equal ones.
@@ -456,21 +456,21 @@ impl CompiledPolicy {
         Self { node, ..self }
     }
 
-    /// The policy with Kubernetes' network policies. They are asked when no rule matches, and what they allow goes on to the default.
+    /// Adds the pod policy (Kubernetes' network policies). It is asked when no rule matches; what it allows goes on to the default.
     #[must_use]
-    pub fn with_gates(self, pod_policy: Option<Arc<CompiledPodPolicy>>) -> Self {
-        Self { has_request_policies: pod_policy.as_ref().is_some_and(|it| it.limits_requests()), pod_policy, ..self }
+    pub fn with_pod_policy(self, pod_policy: Option<Arc<CompiledPodPolicy>>) -> Self {
+        Self { has_request_policies: pod_policy.as_ref().is_some_and(|it| it.has_request_rules()), pod_policy, ..self }
     }
 
-    /// Kubernetes' network policies, on a node that enforces them.
+    /// The pod policy: Kubernetes' network policies, on a node that enforces them.
     #[must_use]
-    pub fn gates(&self) -> Option<&Arc<CompiledPodPolicy>> {
+    pub fn pod_policy(&self) -> Option<&Arc<CompiledPodPolicy>> {
         self.pod_policy.as_ref()
     }
 
     /// Whether the other end of a flow may need the labels of the container that opens it.
     #[inline]
-    pub(crate) fn introduces(&self) -> bool {
+    pub(crate) fn peer_may_need_labels(&self) -> bool {
         self.speaks_of_labels()
             || self.pod_policy.as_ref().is_some_and(|it| it.policies().needs_counterparts(PolicyDirection::Ingress))
     }
@@ -497,7 +497,7 @@ impl CompiledPolicy {
     }
 
     /// Whether two addresses inside the overlay belong to containers of different networks.
-    pub(crate) fn are_apart(&self, tuple: &FlowTuple) -> bool {
+    pub(crate) fn are_in_different_networks(&self, tuple: &FlowTuple) -> bool {
         self.networks.are_apart(tuple, EndClass::Member, EndClass::Member)
     }
 
@@ -524,7 +524,7 @@ impl CompiledPolicy {
         let rule = |number: u32| self.set.rules.get(number as usize);
         let mut before = self.named_allows.iter().copied().take_while(|number| decides.is_none_or(|end| *number < end));
         // The deciding rule may turn out not to match these two ends, or an earlier rule may turn out to match them.
-        decides.and_then(rule).is_some_and(has_name)
+        decides.and_then(rule).is_some_and(has_named_selector)
             || before.any(|number| rule(number).is_some_and(|rule| may_match(rule, tuple)))
     }
 
@@ -563,18 +563,20 @@ impl CompiledPolicy {
         age: FlowAge,
     ) -> FilterDecision {
         let mut decision = self.decide_connection(tuple, ends, labels, age);
-        if ends.1 == EndClass::Host && self.closing_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule)) {
-            decision = self.opened_behind_port(tuple, ends.0, labels).unwrap_or(decision);
+        if ends.1 == EndClass::Host
+            && self.published_closed_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule))
+        {
+            decision = self.decision_by_target(tuple, ends.0, labels).unwrap_or(decision);
         }
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
-            decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
+            decision = self.proxies.override_refusal(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
         if ends.1 == EndClass::Host && decision.allows() && decision.by != DecidedBy::Default(DefaultReason::DeviceHost)
         {
-            decision = self.refusal_behind_port(tuple, ends.0, labels, decision.by).unwrap_or(decision);
+            decision = self.refusal_by_target(tuple, ends.0, labels, decision.by).unwrap_or(decision);
         }
         if self.has_request_rules() && decision.allows() {
-            return self.unchecked(tuple, ends, labels).unwrap_or(decision);
+            return self.refusal_if_uninspectable(tuple, ends, labels).unwrap_or(decision);
         }
         decision
     }
@@ -582,7 +584,7 @@ impl CompiledPolicy {
     /// The refusal of a flow to a published port by a rule about its target. From the TUN the kernel leads it straight there, past the
     /// filter and the mesh's proxy.
     #[cold]
-    fn refusal_behind_port(
+    fn refusal_by_target(
         &self,
         tuple: &FlowTuple,
         from: EndClass,
@@ -590,11 +592,11 @@ impl CompiledPolicy {
         allowed_by: DecidedBy,
     ) -> Option<FilterDecision> {
         let target = self.published.target_of(tuple)?;
-        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
-        let decision = self.decide_connection(&led, (from, EndClass::Member), labels, FlowAge::New);
+        let to_target = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&to_target, (from, EndClass::Member), labels, FlowAge::New);
         let refusal =
             Some(decision).filter(|decision| !decision.allows()).filter(|decision| decision.by.precedes(allowed_by));
-        refusal.or_else(|| self.unchecked(&led, (from, EndClass::Host), labels))
+        refusal.or_else(|| self.refusal_if_uninspectable(&to_target, (from, EndClass::Host), labels))
     }
 
     #[inline]
@@ -615,7 +617,8 @@ impl CompiledPolicy {
         if let Some(decision) = device_flow.and_then(|flow| flow.fixed) {
             return decision;
         }
-        let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
+        let default_decision =
+            || device_flow.map_or_else(|| self.default_decision(tuple, from, to), |flow| flow.by_default);
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
             return FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
@@ -629,7 +632,7 @@ impl CompiledPolicy {
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
             self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
-        self.first_decision(&matches, || self.stopped_by_pod_policy(tuple, age).unwrap_or_else(by_default))
+        self.first_decision(&matches, || self.stopped_by_pod_policy(tuple, age).unwrap_or_else(default_decision))
     }
 
     /// The decision of the first rule that matches, unless one before it might match and would decide otherwise.
@@ -641,9 +644,9 @@ impl CompiledPolicy {
         };
         let mut next = 0;
         let mut open: Option<(FilterDecision, FilterAction)> = None;
-        for _ in 0..MAX_OPEN_RULES {
+        for _ in 0..MAX_UNCERTAIN_RULES {
             let found = self.first_deciding(matches, next);
-            let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
+            let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unlabelled_end(rule)?))) else {
                 let decision = decision_of(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.
                 return match open {
@@ -668,8 +671,8 @@ impl CompiledPolicy {
     }
 
     /// The refusal by the line `published closed`, if the policy has it.
-    fn closing_refusal(&self) -> Option<FilterDecision> {
-        self.closing_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
+    fn published_closed_refusal(&self) -> Option<FilterDecision> {
+        self.published_closed_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
     }
 
     fn action(&self, rule: u32) -> FilterAction {
@@ -690,7 +693,7 @@ impl CompiledPolicy {
     }
 
     /// The decision where no rule matches.
-    fn by_default(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
+    fn default_decision(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
         let allow = |reason| FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(reason) };
         let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
         let may_reach_host = || {
@@ -698,10 +701,10 @@ impl CompiledPolicy {
                 && default::admits(self.set.default, from)
                 && !self.networks.is_from_internal(tuple, from)
         };
-        if let Some(decision) = self.at_published(tuple, from, to) {
+        if let Some(decision) = self.decide_published(tuple, from, to) {
             return decision;
         }
-        if may_reach_host() && self.served.has(tuple) {
+        if may_reach_host() && self.served.admits(tuple) {
             return allow(DefaultReason::Served);
         }
         if may_reach_host() && is_pod(tuple.src) {
@@ -716,8 +719,9 @@ impl CompiledPolicy {
         }
         let (action, reason) = default::decide(self.set.default, tuple.protocol, from, to);
         // Traffic that comes through this host belongs to no network, like the host itself.
-        let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);
-        if action == FilterAction::Allow && are_apart() {
+        let are_in_different_networks =
+            || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);
+        if action == FilterAction::Allow && are_in_different_networks() {
             return FilterDecision { action: FilterAction::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
         }
         FilterDecision { action, by: DecidedBy::Default(reason) }
@@ -725,7 +729,7 @@ impl CompiledPolicy {
 }
 
 /// Whether a rule names a host, a network or a service.
-fn has_name(rule: &FilterRule) -> bool {
+fn has_named_selector(rule: &FilterRule) -> bool {
     is_name(&rule.from) || is_name(&rule.to)
 }
 
@@ -742,18 +746,18 @@ fn may_match(rule: &FilterRule, tuple: &FlowTuple) -> bool {
 }
 
 /// The same ports, ascending, with ranges that touch joined.
-fn joined(ports: &[PortRange]) -> Vec<PortRange> {
+fn merge_port_ranges(ports: &[PortRange]) -> Vec<PortRange> {
     let mut sorted = ports.to_vec();
     sorted.sort_unstable();
-    let mut joined: Vec<PortRange> = Vec::with_capacity(sorted.len());
+    let mut merge_port_ranges: Vec<PortRange> = Vec::with_capacity(sorted.len());
     for range in sorted {
-        match joined.last_mut() {
+        match merge_port_ranges.last_mut() {
             Some(last) if range.first() <= last.last().saturating_add(1) => {
                 let wider = PortRange::new(last.first(), last.last().max(range.last()));
                 *last = wider.expect("a range made wider is a range");
             }
-            _ => joined.push(range),
+            _ => merge_port_ranges.push(range),
         }
     }
-    joined
+    merge_port_ranges
 }

@@ -40,14 +40,14 @@ impl ProxyPorts {
         self.own_prefixes.iter().any(|prefix| prefix.contains(address))
     }
 
-    /// Those of this host.
+    /// The ports of this host's proxy.
     pub(super) fn own(&self) -> impl Iterator<Item = &ProxyPort> {
         self.ports.iter().filter(|port| self.is_local(port.at.ip()))
     }
 
     /// The decision that takes the place of a refusal, if the flow is one to a proxy and may pass.
     #[cold]
-    pub(super) fn overrule(
+    pub(super) fn override_refusal(
         &self,
         policy: &CompiledPolicy,
         tuple: &FlowTuple,

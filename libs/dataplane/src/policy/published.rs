@@ -1,4 +1,5 @@
 //! Ports that the host's owner has published: open to the outside where no rule says otherwise.
+//! A port's *target* is the container address and port to which it leads.
 //!
 //! The kernel has translated such a packet before it comes here, so its destination is the container. A packet from
 //! outside the overlay gets this far only through a translation on this host, because the kernel takes no overlay
@@ -22,13 +23,13 @@ pub type OpenPort = (u8, IpAddr, u16);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PublishedPortTable {
     targets: Vec<OpenPort>,
-    behind: Vec<OpenPort>,
+    open_to_networks: Vec<OpenPort>,
     host: Vec<OpenPort>,
     snat_addresses: Vec<IpAddr>,
     /// The targets of public addresses.
     exposed: Vec<OpenPort>,
     /// The target of each of `host`.
-    leads: BTreeMap<OpenPort, SocketAddr>,
+    target_by_host_port: BTreeMap<OpenPort, SocketAddr>,
 }
 
 impl PublishedPortTable {
@@ -40,32 +41,33 @@ impl PublishedPortTable {
         snat_addresses.sort_unstable();
         targets.sort_unstable();
         host.sort_unstable();
-        let behind = targets.iter().filter(|(_, is_reached)| *is_reached).map(|(target, _)| *target).collect();
+        let open_to_networks =
+            targets.iter().filter(|(_, is_reached)| *is_reached).map(|(target, _)| *target).collect();
         Self {
             targets: targets.into_iter().map(|(target, _)| target).collect(),
-            behind,
+            open_to_networks,
             host,
             snat_addresses,
             exposed: Vec::new(),
-            leads: BTreeMap::new(),
+            target_by_host_port: BTreeMap::new(),
         }
     }
 
     /// The same with the target of each port on the host's overlay addresses.
     #[must_use]
-    pub fn with_leads(self, leads: BTreeMap<OpenPort, SocketAddr>) -> Self {
-        Self { leads, ..self }
+    pub fn with_leads(self, target_by_host_port: BTreeMap<OpenPort, SocketAddr>) -> Self {
+        Self { target_by_host_port, ..self }
     }
 
-    /// The container to which the kernel leads a flow to one of those.
+    /// The container to which the kernel leads a flow to a published port on the host's overlay addresses.
     pub(super) fn target_of(&self, tuple: &FlowTuple) -> Option<SocketAddr> {
-        self.leads.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied()
+        self.target_by_host_port.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied()
     }
 
     /// The same with further destinations, to which a public address leads clients.
     #[must_use]
     pub fn with_targets(mut self, targets: &[OpenPort]) -> Self {
-        for list in [&mut self.targets, &mut self.behind, &mut self.exposed] {
+        for list in [&mut self.targets, &mut self.open_to_networks, &mut self.exposed] {
             list.extend(targets);
             list.sort_unstable();
         }
@@ -84,14 +86,14 @@ impl PublishedPortTable {
 
     /// Whether a published port admits the flow.
     #[inline]
-    pub(super) fn opens(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> bool {
+    pub(super) fn admits(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> bool {
         let opening = (tuple.protocol, tuple.dst, tuple.dst_port);
         let is_inside = matches!(from, EndClass::Member | EndClass::Foreign) && !self.is_snat_address(tuple.src);
         match to {
             EndClass::Host => self.host.binary_search(&opening).is_ok(),
             // Traffic from the host to its containers bypasses this filter, and the kernel's does not open their own addresses.
             EndClass::Member if from == EndClass::Host => false,
-            EndClass::Member if from == EndClass::Behind => self.behind.binary_search(&opening).is_ok(),
+            EndClass::Member if from == EndClass::Behind => self.open_to_networks.binary_search(&opening).is_ok(),
             EndClass::Member if !is_inside => self.targets.binary_search(&opening).is_ok(),
             EndClass::Member | EndClass::Behind | EndClass::Foreign | EndClass::Outside => false,
         }
@@ -104,13 +106,13 @@ impl FromIterator<Self> for PublishedPortTable {
         let mut all = Self::default();
         for host in hosts {
             all.targets.extend(host.targets);
-            all.behind.extend(host.behind);
+            all.open_to_networks.extend(host.open_to_networks);
             all.host.extend(host.host);
             all.snat_addresses.extend(host.snat_addresses);
             all.exposed.extend(host.exposed);
-            all.leads.extend(host.leads);
+            all.target_by_host_port.extend(host.target_by_host_port);
         }
-        for list in [&mut all.targets, &mut all.behind, &mut all.host, &mut all.exposed] {
+        for list in [&mut all.targets, &mut all.open_to_networks, &mut all.host, &mut all.exposed] {
             list.sort_unstable();
         }
         all.snat_addresses.sort_unstable();
@@ -120,8 +122,8 @@ impl FromIterator<Self> for PublishedPortTable {
 
 impl CompiledPolicy {
     /// The decision on a flow to a published port that no rule matches. `None` leaves it to the default.
-    pub(super) fn at_published(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> Option<FilterDecision> {
-        if !self.published.opens(tuple, from, to) {
+    pub(super) fn decide_published(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> Option<FilterDecision> {
+        if !self.published.admits(tuple, from, to) {
             return None;
         }
 
@@ -129,7 +131,7 @@ impl CompiledPolicy {
         // The kernel has judged the clients behind an SNAT address. On a node, Services lead to the same targets.
         let is_exempt =
             is_exposed || from == EndClass::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
-        match self.closing_rule.filter(|_| !is_exempt) {
+        match self.published_closed_rule.filter(|_| !is_exempt) {
             None => {
                 Some(FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Published) })
             }
@@ -141,15 +143,15 @@ impl CompiledPolicy {
 
     /// The decision of a rule that opens a closed port on the host's overlay address by naming its target.
     #[cold]
-    pub(super) fn opened_behind_port(
+    pub(super) fn decision_by_target(
         &self,
         tuple: &FlowTuple,
         from: EndClass,
         labels: LabelUse,
     ) -> Option<FilterDecision> {
         let target = self.published.target_of(tuple)?;
-        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
-        let decision = self.decide_connection(&led, (from, EndClass::Member), labels, FlowAge::New);
+        let to_target = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&to_target, (from, EndClass::Member), labels, FlowAge::New);
         Some(decision).filter(|decision| !matches!(decision.by, DecidedBy::Default(_)))
     }
 }

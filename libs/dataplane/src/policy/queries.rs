@@ -12,10 +12,10 @@ use super::CompiledPolicy;
 use super::bits::RuleBits;
 use super::matcher::EndRules;
 
-/// Stands for the names that no rule has.
+/// A placeholder for any domain name that no rule mentions.
 pub const UNNAMED: &str = "";
 /// The label of a proxy, whose sites are called by outside names.
-const PROXY_KEY: &str = "proxy";
+const PROXY_LABEL_KEY: &str = "proxy";
 
 /// A query for a name that is not the overlay's.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,7 @@ impl LookupVerdict {
 pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[FilterRule]) -> Option<Arc<RuleBits>> {
     let (mut applicable, mut may_refuse) = (Vec::new(), false);
     for (position, rule) in positions.filter_map(|position| Some((position, rules.get(position as usize)?))) {
-        let closes = refuses_all(rule) && is_wide(&rule.to);
+        let closes = refuses_all(rule) && covers_outside(&rule.to);
         may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
         if closes || rule.action == FilterAction::Allow && may_have_outside_name(&rule.to) {
             applicable.push(position);
@@ -160,14 +160,14 @@ impl CompiledPolicy {
         let mut address_verdict =
             AddressVerdict { lookup: LookupVerdict::Undecided, closed_by: None, may_need_names: false };
         let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
-        let allowed_domains = || allowing.into_iter().flat_map(|rules| source.among([rules; 2]));
-        if source.among(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
+        let allowed_domains = || allowing.into_iter().flat_map(|rules| source.also_in([rules; 2]));
+        if source.also_in(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
             return address_verdict;
         }
 
         let has_allowed_domains = allowed_domains().next().is_some();
         let (mut is_open, mut is_named) = (false, false);
-        for (position, rule) in source.among(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
+        for (position, rule) in source.also_in(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
             let closes = !is_open && refuses_all(rule);
             // Up to release 0.5.0 a default route closed nothing, and containers that need their names keep them.
             let closes_outside = match &rule.to {
@@ -191,7 +191,7 @@ impl CompiledPolicy {
                 _ if closes_outside => address_verdict.closed_by = Some(position),
                 to if rule.action == FilterAction::Allow => {
                     address_verdict.may_need_names = true;
-                    is_open |= is_wide(to) && rule.options.http.is_none();
+                    is_open |= covers_outside(to) && rule.options.http.is_none();
                 }
                 _ => {}
             }
@@ -213,7 +213,7 @@ pub(super) fn refuses_all(rule: &FilterRule) -> bool {
 }
 
 /// Whether a selector has the whole outside, of one family at least.
-pub(super) fn is_wide(end: &Selector) -> bool {
+pub(super) fn covers_outside(end: &Selector) -> bool {
     matches!(end, Selector::Any) || matches!(end, Selector::Prefix(prefix) if prefix.is_default_route())
 }
 
@@ -221,7 +221,7 @@ pub(super) fn is_wide(end: &Selector) -> bool {
 fn may_have_outside_name(end: &Selector) -> bool {
     match end {
         Selector::Any | Selector::Prefix(_) | Selector::Host(_) => true,
-        Selector::Label { key, .. } => key == PROXY_KEY,
+        Selector::Label { key, .. } => key == PROXY_LABEL_KEY,
         Selector::Network(_)
         | Selector::Service(_)
         | Selector::Device(_)

@@ -18,7 +18,7 @@ use super::bits::RuleBits;
 use super::devices::DeviceFlow;
 use super::learned_names::FlowAge;
 use super::matcher::EndRules;
-use super::queries::{LookupVerdict, UNNAMED, is_wide, query_rules, refuses_all};
+use super::queries::{LookupVerdict, UNNAMED, covers_outside, query_rules, refuses_all};
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, HostResolver};
 
 /// The keys of the labels that stand for names. No real key has a colon.
@@ -166,7 +166,7 @@ impl RecordedFilter {
         let rules = self.policy.rules();
         let is_closed = self.policy.default_policy() == DefaultPolicy::Deny;
         let confines = |rule: &&FilterRule| {
-            refuses_all(rule) && is_wide(&rule.to) || is_closed && matches!(rule.to, Selector::Domain(_))
+            refuses_all(rule) && covers_outside(&rule.to) || is_closed && matches!(rule.to, Selector::Domain(_))
         };
         let mut sources = Vec::from_iter(rules.iter().filter(confines).map(|rule| &rule.from));
         sources.extend(is_closed.then_some(&Selector::Any));
@@ -185,7 +185,7 @@ impl RecordedFilter {
                 LookupVerdict::Open
                     if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) =>
                 {
-                    let opening = rules.iter().position(|rule| is_own(&rule) && is_wide(&rule.to));
+                    let opening = rules.iter().position(|rule| is_own(&rule) && covers_outside(&rule.to));
                     opening.map_or("after its domains".to_owned(), |it| {
                         format!("after its domains and before rule {}", it + 1)
                     })
@@ -218,7 +218,7 @@ impl RecordedFilter {
     }
 
     fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> FilterDecision {
-        match self.policy.closing_rule {
+        match self.policy.published_closed_rule {
             Some(rule) if from.circumstance == Some(EndAttribute::StandIn) => {
                 FilterDecision { action: FilterAction::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
             }

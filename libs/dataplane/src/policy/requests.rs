@@ -1,4 +1,4 @@
-//! Rules about requests: which connections have to pass the mesh's proxy on the instance's host, and what it checks.
+//! Rules about HTTP requests: which connections have to pass the mesh's proxy on the instance's host, and what it checks.
 //!
 //! The filter admits a connection if the rules could allow any of its requests. The proxy gets the rules that cover the connection, up
 //! to the first that is not about requests.
@@ -9,7 +9,7 @@ use overlay_wire::policy::{FilterAction, FilterRule, PortRange, RequestCheck, Re
 
 use super::learned_names::FlowAge;
 use super::matcher::RuleMatches;
-use super::{CompiledPolicy, DecidedBy, FilterDecision, FlowEnd, FlowTuple, LabelUse, joined};
+use super::{CompiledPolicy, DecidedBy, FilterDecision, FlowEnd, FlowTuple, LabelUse, merge_port_ranges};
 use crate::end::EndClass;
 
 /// Whether the requests of a connection have to be checked.
@@ -41,9 +41,9 @@ enum RuleSource<'a> {
 }
 
 /// The ports that rules about requests name.
-pub(super) fn guarded_ports(rules: &[FilterRule]) -> Vec<PortRange> {
+pub(super) fn request_rule_ports(rules: &[FilterRule]) -> Vec<PortRange> {
     let guarded = rules.iter().filter(|rule| rule.options.http.is_some());
-    joined(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
+    merge_port_ranges(&guarded.flat_map(|rule| &rule.ports).copied().collect::<Vec<_>>())
 }
 
 impl CompiledPolicy {
@@ -51,14 +51,14 @@ impl CompiledPolicy {
     #[inline]
     #[must_use]
     pub fn has_request_rules(&self) -> bool {
-        !self.guarded_ports.is_empty() || self.has_request_policies
+        !self.request_rule_ports.is_empty() || self.has_request_policies
     }
 
     /// Whether the requests of an admitted connection have to be checked.
     #[must_use]
     pub fn inspection(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), labels: LabelUse) -> RequestInspection {
         let mut inspection = RequestInspection::None;
-        self.walk(tuple, ends, labels, &mut |check| inspection = inspection.max(check.inspection()));
+        self.visit_covering_rules(tuple, ends, labels, &mut |check| inspection = inspection.max(check.inspection()));
         inspection
     }
 
@@ -68,7 +68,7 @@ impl CompiledPolicy {
     pub fn request_checks(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), labels: LabelUse) -> Vec<RequestCheck> {
         let (mut checks, is_enforced) =
             (Vec::new(), self.inspection(tuple, ends, labels) == RequestInspection::Enforced);
-        self.walk(tuple, ends, labels, &mut |CoveringRule { by, action, requests, is_audited }| {
+        self.visit_covering_rules(tuple, ends, labels, &mut |CoveringRule { by, action, requests, is_audited }| {
             let by = match by {
                 // Labels can be forgotten while a connection lasts, and a rule that only might match allows nothing.
                 RuleSource::Rule(_, Some(_)) | RuleSource::Policy(_, Some(_)) if action == FilterAction::Allow => {
@@ -104,7 +104,7 @@ impl CompiledPolicy {
     #[inline]
     pub(super) fn first_deciding(&self, matches: &RuleMatches<'_>, from: u32) -> Option<u32> {
         let mut found = matches.first(from)?;
-        while !self.guarded_ports.is_empty() && self.rule(found).is_some_and(FilterRule::leaves_connections) {
+        while !self.request_rule_ports.is_empty() && self.rule(found).is_some_and(FilterRule::leaves_connections) {
             found = matches.first(found + 1)?;
         }
         Some(found)
@@ -113,14 +113,14 @@ impl CompiledPolicy {
     /// The decision that replaces an admission, if the connection's requests cannot be checked: not yet, because labels are missing,
     /// or not at all, because it leads to no container.
     #[cold]
-    pub(super) fn unchecked(
+    pub(super) fn refusal_if_uninspectable(
         &self,
         tuple: &FlowTuple,
         ends: (EndClass, EndClass),
         labels: LabelUse,
     ) -> Option<FilterDecision> {
         let (mut inspection, mut awaited, mut enforced) = (RequestInspection::None, None, None);
-        self.walk(tuple, ends, labels, &mut |check| {
+        self.visit_covering_rules(tuple, ends, labels, &mut |check| {
             inspection = inspection.max(check.inspection());
             if let RuleSource::Rule(rule, unknown) = check.by {
                 awaited = awaited.or(unknown.map(|of| DecidedBy::Labels { rule, of }));
@@ -137,15 +137,15 @@ impl CompiledPolicy {
     }
 
     /// Visits the rules that cover a connection, or might.
-    fn walk<'a>(
+    fn visit_covering_rules<'a>(
         &'a self,
         tuple: &FlowTuple,
         (from, to): (EndClass, EndClass),
         labels: LabelUse,
         visit: &mut dyn FnMut(CoveringRule<'a>),
     ) {
-        let at = self.guarded_ports.partition_point(|range| range.last() < tuple.dst_port);
-        let is_guarded = self.guarded_ports.get(at).is_some_and(|range| range.contains(tuple.dst_port));
+        let at = self.request_rule_ports.partition_point(|range| range.last() < tuple.dst_port);
+        let is_guarded = self.request_rule_ports.get(at).is_some_and(|range| range.contains(tuple.dst_port));
         if tuple.protocol != protocol::TCP
             || !is_guarded && !self.has_request_policies
             || is_ticket(tuple.src)
@@ -160,7 +160,7 @@ impl CompiledPolicy {
             self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
         let (mut next, mut is_admitted) = (0, false);
         while let Some((number, rule)) = matches.first(next).and_then(|it| Some((it, self.rule(it)?))) {
-            let (unknown, requests) = (matches.unknown(number), rule.options.http.as_deref());
+            let (unknown, requests) = (matches.unlabelled_end(number), rule.options.http.as_deref());
             let is_audited = rule.options.audit && requests.is_some();
             visit(CoveringRule { by: RuleSource::Rule(number, unknown), action: rule.action, requests, is_audited });
             if requests.is_none() && unknown.is_none() {

@@ -1,4 +1,4 @@
-//! The rules on the real sender of a call to a published port, where the kernel masks its address.
+//! The rules on the real sender of a call to a published port, where the kernel replaces its address (SNAT).
 //!
 //! The packet path sees such a call come from an SNAT address, so the kernel asks these rules first. A rule matches the port as it was
 //! called, or its target. The first match decides: a refusal is final, and anything else leaves the call to the packet path.
@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
 
-use super::host_rule::{HostRule, LocalEnds, within};
+use super::host_rule::{HostRule, LocalEnds, within_containers};
 use super::selector::{AddressSet, is_suspended};
-use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver, joined};
+use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver, merge_port_ranges};
 
 /// The destination of a call that a rule is compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ pub enum CallDestination {
     Target,
 }
 
-/// One comparison.
+/// One rule, and the destination of a call that it is compared with.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SenderRule {
     /// The rule. `allow` leaves the call to the packet path.
@@ -30,22 +30,26 @@ pub struct SenderRule {
     pub destination: CallDestination,
 }
 
-/// The comparisons for the calls behind one SNAT address.
+/// The rules for the calls behind one SNAT address.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SenderRules {
     /// First match first.
     pub rules: Vec<SenderRule>,
     /// The index of the line `published closed`, which denies what none of them matches.
-    pub closing_rule: Option<u32>,
+    pub published_closed_rule: Option<u32>,
 }
 
 impl SenderRules {
     /// The rules for the ports that lead to this host's containers, and those for the ports that lead elsewhere.
-    pub(super) fn near_and_far(set: &PolicySet, ends: &LocalEnds<'_, impl HostResolver>, is_node: bool) -> [Self; 2] {
-        let closing_rule = closing_rule(set).filter(|_| !is_node);
-        let mut both = [(); 2].map(|()| Self { rules: Vec::new(), closing_rule });
+    pub(super) fn for_local_and_remote_targets(
+        set: &PolicySet,
+        ends: &LocalEnds<'_, impl HostResolver>,
+        is_node: bool,
+    ) -> [Self; 2] {
+        let published_closed_rule = published_closed_rule(set).filter(|_| !is_node);
+        let mut both = [(); 2].map(|()| Self { rules: Vec::new(), published_closed_rule });
         let refuses = |rule: &FilterRule| rule.action != FilterAction::Allow && !rule.leaves_connections();
-        let length = if closing_rule.is_some() {
+        let length = if published_closed_rule.is_some() {
             Some(set.rules.len())
         } else {
             set.rules.iter().rposition(refuses).map(|at| at + 1)
@@ -64,15 +68,15 @@ impl SenderRules {
                 |selector| if refuses(rule) { ends.resolve_with_awaited(selector) } else { ends.resolve(selector) };
             let (Some(from), Some(to)) = (resolve(&rule.from), resolve(&rule.to)) else { continue };
 
-            let [near, far] = &mut both;
+            let [local, remote] = &mut both;
             let sender = ResolvedSender { number, rule, from: &from, containers: ends.containers };
-            near.add(&sender, &service_addresses, within(&to, ends.containers), &to);
+            local.add(&sender, &service_addresses, within_containers(&to, ends.containers), &to);
             if !is_node {
-                far.add(&sender, &host_addresses, beyond(&to, ends.containers), &to);
+                remote.add(&sender, &host_addresses, outside_containers(&to, ends.containers), &to);
             }
         }
 
-        for list in both.iter_mut().filter(|list| list.closing_rule.is_none()) {
+        for list in both.iter_mut().filter(|list| list.published_closed_rule.is_none()) {
             let last = list.rules.iter().rposition(|line| line.rule.action != FilterAction::Allow);
             list.rules.truncate(last.map_or(0, |at| at + 1));
         }
@@ -91,16 +95,19 @@ impl SenderRules {
         let (senders, action) = match (rule.action, &rule.from, snat_address) {
             // A rule that names the SNAT address is meant for everybody behind it. A wider one opens no closed port to them.
             (FilterAction::Allow, Selector::Prefix(named), Some(address))
-                if self.closing_rule.is_none() || *named == Prefix::host(*address) =>
+                if self.published_closed_rule.is_none() || *named == Prefix::host(*address) =>
             {
                 (AddressSet::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), FilterAction::Allow)
             }
             // The packet path applies this refusal itself, after any exception that is made for the SNAT address.
-            (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), FilterAction::Allow),
+            (_, _, Some(_)) if self.published_closed_rule.is_none() => (from.clone(), FilterAction::Allow),
             _ => (from.clone(), rule.action),
         };
-        let own =
-            if *from == AddressSet::Any { AddressSet::Prefixes(containers.to_vec()) } else { within(from, containers) };
+        let own = if *from == AddressSet::Any {
+            AddressSet::Prefixes(containers.to_vec())
+        } else {
+            within_containers(from, containers)
+        };
 
         for (destination, from, to, action) in [
             (CallDestination::Target, senders, targets, action),
@@ -112,7 +119,7 @@ impl SenderRules {
                     number,
                     action,
                     protocol: rule.protocol,
-                    ports: joined(&rule.ports),
+                    ports: merge_port_ranges(&rule.ports),
                     from: from.minimal(),
                     to: to.minimal(),
                     options,
@@ -125,21 +132,21 @@ impl SenderRules {
     /// Says whether no call can be refused.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.rules.is_empty() && self.closing_rule.is_none()
+        self.rules.is_empty() && self.published_closed_rule.is_none()
     }
 
     /// The refusal of a call to a port that leads to `target`, if there is one.
     #[must_use]
     pub fn refusal(&self, called: &FlowTuple, target: SocketAddr) -> Option<FilterDecision> {
-        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*called };
+        let to_target = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*called };
         let matches = |line: &&SenderRule| {
-            line.rule.matches(if line.destination == CallDestination::Called { called } else { &led })
+            line.rule.matches(if line.destination == CallDestination::Called { called } else { &to_target })
         };
         match self.rules.iter().find(matches) {
             Some(line) => line.rule.refusal(),
-            None => {
-                self.closing_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
-            }
+            None => self
+                .published_closed_rule
+                .map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }),
         }
     }
 }
@@ -153,12 +160,12 @@ struct ResolvedSender<'a> {
     containers: &'a [Prefix],
 }
 
-pub(super) fn closing_rule(set: &PolicySet) -> Option<u32> {
+pub(super) fn published_closed_rule(set: &PolicySet) -> Option<u32> {
     (0u32..).zip(&set.rules).find(|(_, rule)| rule.closes_published()).map(|(index, _)| index)
 }
 
 /// The part of `addresses` that can lie outside this host's prefixes.
-fn beyond(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
+fn outside_containers(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
     let AddressSet::Prefixes(prefixes) = addresses else { return AddressSet::Any };
     AddressSet::Prefixes(
         prefixes.iter().copied().filter(|prefix| !containers.iter().any(|own| own.covers(prefix))).collect(),
@@ -178,7 +185,7 @@ mod tests {
     fn refused_by(rules: &str, sender: &str, target: &str) -> Option<u32> {
         let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
         let called = FlowTuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
-        let list = if target == NEAR { policy.near_senders() } else { policy.far_senders() };
+        let list = if target == NEAR { policy.local_target_rules() } else { policy.remote_target_rules() };
         let DecidedBy::Rule(index) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
         Some(index + 1)
     }

@@ -1,4 +1,4 @@
-//! Ports of this host at which its own programs have registered instances.
+//! *Served* ports: ports of this host at which its own programs have registered instances of services.
 //!
 //! A host's ports are closed to the overlay. Registering an instance opens its TCP port, to those whom the default policy
 //! lets connect to containers, in every network but internal ones. Rules still come first. A port that an `allow` rule names is
@@ -43,7 +43,7 @@ impl ServedPorts {
     }
 
     /// Whether a flow goes to an open port.
-    pub(super) fn has(&self, tuple: &FlowTuple) -> bool {
+    pub(super) fn admits(&self, tuple: &FlowTuple) -> bool {
         tuple.protocol == protocol::TCP && self.open.contains(&SocketAddr::new(tuple.dst, tuple.dst_port))
     }
 

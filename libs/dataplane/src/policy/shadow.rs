@@ -1,4 +1,5 @@
-//! A candidate that is compiled beside the active policy. The packet path never asks it; its flow events are judged afterwards.
+//! The shadow policy: a candidate that is compiled beside the active policy, and evaluated but not enforced.
+//! The packet path never asks it; flow events are judged by it afterwards.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ impl CompiledPolicy {
                 (!of_sender.allows() && !of_snat_address.by.precedes(of_sender.by)).then_some(of_sender)
             }
             _ if matches!(of_snat_address.by, DecidedBy::Rule(_)) => None,
-            _ => self.closing_refusal(),
+            _ => self.published_closed_refusal(),
         }
     }
 
@@ -65,9 +66,17 @@ impl CompiledPolicy {
     /// The filter that this host would have under the shadow policy.
     #[must_use]
     pub fn shadow_filter(&self, owners: &Fib<OwnerLocation>) -> Option<CompiledPolicy> {
-        let CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, .. } =
+        let CompiledPolicy { set, matcher, published_closed_rule, served, named_allows, request_rule_ports, .. } =
             self.shadow()?.policy.clone();
-        let filter = CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, ..self.clone() };
+        let filter = CompiledPolicy {
+            set,
+            matcher,
+            published_closed_rule,
+            served,
+            named_allows,
+            request_rule_ports,
+            ..self.clone()
+        };
         Some(filter.with_shadow(None).with_learned(self.learned(), owners))
     }
 }

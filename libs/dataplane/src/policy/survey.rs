@@ -1,4 +1,4 @@
-//! What a survey of open entry points needs beside the filter's decisions: the rules at whose addresses and ports a decision can change.
+//! Lookups for the exposure report (the list of open entry points), mainly the rules at whose addresses and ports a decision can change.
 
 use std::net::{IpAddr, SocketAddr};
 

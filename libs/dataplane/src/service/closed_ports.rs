@@ -1,4 +1,4 @@
-//! The position where a successor continues the rotation of SNAT ports.
+//! The position where a successor (the process that takes over from a running daemon) continues the rotation of SNAT ports.
 //!
 //! A backend keeps a closed connection in TIME-WAIT for a minute, and makes a new one from the same port repeat its SYN. No release
 //! hands its position in the rotation over, and the table forgets some connections sooner than the backend. But the closed connections

@@ -1,4 +1,4 @@
-//! The per-client state of outlier detection.
+//! The per-client state of outlier detection, which ejects backends whose connects fail.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -34,7 +34,7 @@ pub(super) struct FailedClient {
 }
 
 impl ConnectResults {
-    pub(super) fn bit(&self, client: IpAddr) -> (&AtomicU64, u64) {
+    pub(super) fn answered_bit(&self, client: IpAddr) -> (&AtomicU64, u64) {
         let low = (if client.is_ipv4() { to_bits(client) >> 96 } else { to_bits(client) }) as usize;
         (&self.answered[low / 64 % self.answered.len()], 1 << (low % 64))
     }

@@ -10,7 +10,7 @@ const TIMEOUT_MS: u64 = 60_000;
 /// A ping as its destination sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct EchoKey {
-    pub(super) shown: IpAddr,
+    pub(super) snat_ip: IpAddr,
     pub(super) server: IpAddr,
     pub(super) id: u16,
 }

@@ -2,6 +2,9 @@
 //!
 //! A flow has two keys: from the client to the virtual address, and from the backend to the client as the backend sees
 //! it. Both are in the shard that the client's side hashes to.
+//!
+//! A flow's *mask* is the source that the backend sees instead of the client's (SNAT). A *leg* is a flow to or from the mesh's proxy.
+//! A *detour* keeps its destination and only gets another source.
 
 mod copy;
 mod legs;
@@ -30,13 +33,13 @@ use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
 /// The divisor of a shard's capacity that gives one client's quota.
-const SHARE: usize = 8;
+const CLIENT_QUOTA_DIVISOR: usize = 8;
 /// The same for all outside clients together. Anybody can be one, and local clients need capacity.
-const OUTSIDE_SHARE: usize = 2;
+const OUTSIDE_QUOTA_DIVISOR: usize = 2;
 /// How long a connection waits for an outside client to complete the handshake, in milliseconds.
 const HANDSHAKE_MS: u64 = 60_000;
 /// Slots looked at by one call of [`NatTable::expire`].
-const SWEEP: usize = 512;
+const SWEEP_SLOTS: usize = 512;
 /// Most clients whose backend is remembered, per shard.
 const MAX_AFFINITIES: usize = 4096;
 
@@ -121,13 +124,13 @@ pub(crate) struct NatFlow {
     /// The revision of the services that the backend was last seen in.
     pub(crate) revision: u64,
     /// The revision of the tables under which the filter last allowed the client.
-    pub(crate) asked: u64,
+    pub(crate) filter_revision: u64,
     pub(crate) state: Arc<BackendState>,
     pub(crate) frontend: Arc<FrontendState>,
     /// When its first packet came.
     pub(crate) opened: Instant,
     /// The service's rate limit in bytes per second; 0: no limit.
-    pub(crate) volume: u64,
+    pub(crate) bytes_per_sec: u64,
     /// Bytes from the client, and to it.
     pub(crate) bytes: [u64; 2],
     /// The next sequence numbers that the client and the backend expect. For SCTP, the tag that each sends.
@@ -206,11 +209,11 @@ impl NatFlow {
             is_unsent: false,
             fins: 0,
             revision: 0,
-            asked: 0,
+            filter_revision: 0,
             state: Arc::clone(&backend.state),
             frontend: Arc::clone(&frontend.state),
             opened: now,
-            volume: frontend.limits.bytes_per_sec,
+            bytes_per_sec: frontend.limits.bytes_per_sec,
             bytes: [0; 2],
             expects: [0; 2],
             is_outside: frontend.clients.are_outside(),
@@ -224,15 +227,15 @@ impl NatFlow {
     }
 
     /// A flow to a place that no frontend lists. If that is its own destination, it only gets another source port.
-    pub(crate) fn unlisted(key: &NatKey, backend: SocketAddr, mask: SocketAddr, now: Instant) -> Self {
+    pub(crate) fn without_frontend(key: &NatKey, backend: SocketAddr, mask: SocketAddr, now: Instant) -> Self {
         let NatKey { protocol, src: client, dst: vip } = *key;
         let saved = SavedFlow { protocol, client, vip, backend, mask: Some(mask), idle_ms: 0, expects: [0; 2] };
         Self { phase: NatPhase::Opening, ..Self::restored(&saved, now) }
     }
 
     /// The same flow, counted and limited as one of a service's port. It must not be in the table yet.
-    pub(crate) fn counted_with(self, frontend: &Frontend) -> Self {
-        Self { frontend: Arc::clone(&frontend.state), volume: frontend.limits.bytes_per_sec, ..self }
+    pub(crate) fn with_frontend(self, frontend: &Frontend) -> Self {
+        Self { frontend: Arc::clone(&frontend.state), bytes_per_sec: frontend.limits.bytes_per_sec, ..self }
     }
 
     /// Whether it leads to the mesh's proxy, or comes from there.
@@ -275,11 +278,11 @@ impl NatFlow {
             is_unsent: false,
             fins: 0,
             revision: 0,
-            asked: 0,
+            filter_revision: 0,
             state: Arc::clone(&UNCOUNTED.0),
             frontend: Arc::clone(&UNCOUNTED.1),
             opened: now,
-            volume: 0,
+            bytes_per_sec: 0,
             bytes: [0; 2],
             expects: saved.expects,
             is_outside: false,
@@ -293,7 +296,7 @@ impl NatFlow {
     }
 
     /// Moves its counts to this frontend and backend.
-    pub(crate) fn count_with(&mut self, frontend: &Frontend, backend: &Backend) {
+    pub(crate) fn move_counts_to(&mut self, frontend: &Frontend, backend: &Backend) {
         if Arc::ptr_eq(&self.state, &backend.state) && Arc::ptr_eq(&self.frontend, &frontend.state) {
             return;
         }
@@ -310,10 +313,10 @@ impl NatFlow {
             frontend.state.pending.fetch_add(1, Ordering::Relaxed);
         }
         (self.state, self.frontend) = (Arc::clone(&backend.state), Arc::clone(&frontend.state));
-        self.volume = frontend.limits.bytes_per_sec;
+        self.bytes_per_sec = frontend.limits.bytes_per_sec;
     }
 
-    pub(crate) fn enter(&mut self, phase: NatPhase) {
+    pub(crate) fn set_phase(&mut self, phase: NatPhase) {
         if phase == NatPhase::Closing && self.phase != NatPhase::Closing {
             self.leave_recent();
             self.read_slot();
@@ -377,7 +380,7 @@ impl NatFlow {
     pub(crate) fn touch(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
         if self.phase == NatPhase::Idle {
-            self.enter(NatPhase::Open);
+            self.set_phase(NatPhase::Open);
         }
     }
 
@@ -400,7 +403,7 @@ impl NatFlow {
         self.is_outside && (self.phase == NatPhase::Opening || self.unacknowledged.is_some())
     }
 
-    fn is_over(&self, now_ms: u64) -> bool {
+    fn is_expired(&self, now_ms: u64) -> bool {
         self.unacknowledged.is_some() && self.idle_ms(now_ms) > HANDSHAKE_MS
             || self.phase == NatPhase::Closing
                 && matches!(self.leg, MeshLeg::FromProxy(_))
@@ -413,9 +416,9 @@ impl NatFlow {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum InsertError {
     /// The table is full, or the client has used up its quota.
-    Table,
+    Full,
     /// The backend already has a flow with this end.
-    Taken,
+    KeyInUse,
 }
 
 /// Hashes flow keys with a secret, so that an attacker cannot target one bucket.
@@ -441,29 +444,29 @@ pub(crate) struct NatShard {
     /// When the affinities may next be searched for free space.
     affinity_search_ms: u64,
     /// How many flows are of clients outside the overlay.
-    outside: usize,
+    outside_flows: usize,
     capacity: usize,
-    swept: usize,
+    sweep_position: usize,
     /// The start of the next search for a free SNAT port.
     pub(crate) next_port: u16,
     changes: ShardChanges,
     /// Flows in all shards.
-    all: Arc<AtomicUsize>,
+    total_flows: Arc<AtomicUsize>,
 }
 
 impl NatShard {
-    fn new(capacity: usize, secret: &KeyedHasher, all: &Arc<AtomicUsize>) -> Self {
+    fn new(capacity: usize, secret: &KeyedHasher, total_flows: &Arc<AtomicUsize>) -> Self {
         Self {
-            all: Arc::clone(all),
+            total_flows: Arc::clone(total_flows),
             flows: Vec::new(),
             free: Vec::new(),
             by_key: HashMap::with_hasher(secret.clone()),
             clients: HashMap::with_hasher(secret.clone()),
             affinities: HashMap::with_hasher(secret.clone()),
             affinity_search_ms: 0,
-            outside: 0,
+            outside_flows: 0,
             capacity,
-            swept: 0,
+            sweep_position: 0,
             next_port: 0,
             changes: ShardChanges::default(),
         }
@@ -472,7 +475,7 @@ impl NatShard {
     /// The live flow that a packet with this key belongs to, in either direction.
     pub(crate) fn find(&mut self, key: &NatKey, now_ms: u64) -> Option<(u32, &mut NatFlow)> {
         let at = *self.by_key.get(key)?;
-        if self.flows.get(at as usize)?.as_ref()?.is_over(now_ms) {
+        if self.flows.get(at as usize)?.as_ref()?.is_expired(now_ms) {
             self.remove(at);
             return None;
         }
@@ -504,12 +507,12 @@ impl NatShard {
         if !self.has_space(&flow) {
             self.evict_for(&flow, used_ms);
             if !self.has_space(&flow) {
-                return Err(InsertError::Table);
+                return Err(InsertError::Full);
             }
         }
         let (forward, backward) = (flow.forward(), flow.backward());
         if self.is_in_use(&forward) || self.is_in_use(&backward) {
-            return Err(InsertError::Taken);
+            return Err(InsertError::KeyInUse);
         }
         // Closed flows make room.
         self.forget(&forward);
@@ -528,39 +531,39 @@ impl NatShard {
             self.flows.push(None);
             self.flows.len() as u32 - 1
         });
-        self.outside += usize::from(flow.is_outside);
+        self.outside_flows += usize::from(flow.is_outside);
         self.flows[at as usize] = Some(flow);
         self.changes.slots.note(at);
         self.by_key.insert(forward, at);
         self.by_key.insert(backward, at);
         *self.clients.entry(client).or_default() += 1;
-        self.all.fetch_add(1, Ordering::Relaxed);
+        self.total_flows.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     fn has_space(&self, new: &NatFlow) -> bool {
         let held = self.clients.get(&new.owner()).copied().unwrap_or(0) as usize;
-        self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
+        self.len() < self.capacity && held < (self.capacity / CLIENT_QUOTA_DIVISOR).max(1) && !self.is_outside_full(new)
     }
 
     fn is_outside_full(&self, new: &NatFlow) -> bool {
-        new.is_outside && self.outside >= self.capacity.div_ceil(OUTSIDE_SHARE)
+        new.is_outside && self.outside_flows >= self.capacity.div_ceil(OUTSIDE_QUOTA_DIVISOR)
     }
 
     /// Evicts flows that matter less than a new one, with a bounded amount of work: closed flows that only wait for
-    /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its share evicts
+    /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its quota evicts
     /// its own flows. Those of outside clients that have not completed the handshake go too.
     fn evict_for(&mut self, new: &NatFlow, now_ms: u64) {
         let (is_full, is_outside_full) = (self.len() >= self.capacity, self.is_outside_full(new));
-        for _ in 0..SWEEP.min(self.flows.len()) {
-            let at = self.swept % self.flows.len();
-            self.swept = at + 1;
+        for _ in 0..SWEEP_SLOTS.min(self.flows.len()) {
+            let at = self.sweep_position % self.flows.len();
+            self.sweep_position = at + 1;
             let is_evictable = |flow: &NatFlow| {
                 let competes = is_full || is_outside_full && flow.is_outside || flow.owner() == new.owner();
                 flow.phase == NatPhase::Closing || competes && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
-                flow.enter(NatPhase::Closing);
+                flow.set_phase(NatPhase::Closing);
                 self.remove(at as u32);
                 if self.has_space(new) {
                     return;
@@ -578,8 +581,8 @@ impl NatShard {
         if let Some(slot) = flow.slot.as_ref().and_then(|reader| reader.slots.get(reader.number)) {
             slot.stop();
         }
-        self.all.fetch_sub(1, Ordering::Relaxed);
-        self.outside -= usize::from(flow.is_outside);
+        self.total_flows.fetch_sub(1, Ordering::Relaxed);
+        self.outside_flows -= usize::from(flow.is_outside);
         self.free.push(at);
         self.changes.note_removal(&flow, self.capacity);
         self.by_key.remove(&flow.forward());
@@ -608,7 +611,7 @@ impl NatShard {
     }
 
     /// Remembers the backend of a client.
-    pub(crate) fn remember(
+    pub(crate) fn set_affinity(
         &mut self,
         client: IpAddr,
         vip: SocketAddr,
@@ -635,7 +638,7 @@ impl NatShard {
     }
 
     /// Removes and returns the flows that match a predicate.
-    pub(crate) fn take_out(&mut self, mut ends: impl FnMut(&NatFlow) -> bool) -> Vec<NatFlow> {
+    pub(crate) fn remove_matching(&mut self, mut ends: impl FnMut(&NatFlow) -> bool) -> Vec<NatFlow> {
         let ending = |(at, flow): (usize, &Option<NatFlow>)| flow.as_ref().is_some_and(&mut ends).then_some(at as u32);
         let indexes: Vec<u32> = self.flows.iter().enumerate().filter_map(ending).collect();
         indexes.into_iter().filter_map(|at| self.remove(at)).collect()
@@ -646,16 +649,16 @@ impl NatShard {
     }
 
     fn sweep(&mut self, now_ms: u64) {
-        for _ in 0..SWEEP.min(self.flows.len()) {
-            let at = self.swept % self.flows.len();
-            self.swept = at + 1;
+        for _ in 0..SWEEP_SLOTS.min(self.flows.len()) {
+            let at = self.sweep_position % self.flows.len();
+            self.sweep_position = at + 1;
             let Some(flow) = self.flows[at].as_mut() else { continue };
-            if flow.is_over(now_ms) {
+            if flow.is_expired(now_ms) {
                 // A datagram flow normally ends by going silent.
-                flow.enter(NatPhase::Closing);
+                flow.set_phase(NatPhase::Closing);
                 self.remove(at as u32);
             } else if flow.phase == NatPhase::Open && flow.is_quiet(now_ms) {
-                flow.enter(NatPhase::Idle);
+                flow.set_phase(NatPhase::Idle);
             }
         }
     }
@@ -669,7 +672,7 @@ pub(crate) struct NatTable {
     /// The SNAT ports of a predecessor's closed connections.
     closed_ports: Mutex<ClosedPorts>,
     secret: KeyedHasher,
-    all: Arc<AtomicUsize>,
+    total_flows: Arc<AtomicUsize>,
 }
 
 impl NatTable {
@@ -677,9 +680,9 @@ impl NatTable {
     pub(crate) fn new(capacity: usize, seed: [u8; 16]) -> Self {
         let secret = KeyedHasher(seed);
         let each = capacity.div_ceil(SHARDS);
-        let all = Arc::default();
-        let shards = (0..SHARDS).map(|_| Mutex::new(NatShard::new(each, &secret, &all))).collect();
-        Self { shards, tickets: TicketTable::default(), closed_ports: Mutex::default(), secret, all }
+        let total_flows = Arc::default();
+        let shards = (0..SHARDS).map(|_| Mutex::new(NatShard::new(each, &secret, &total_flows))).collect();
+        Self { shards, tickets: TicketTable::default(), closed_ports: Mutex::default(), secret, total_flows }
     }
 
     /// Locks the shard for a client's address, or for its mask.
@@ -693,7 +696,7 @@ impl NatTable {
     }
 
     /// Locks the shard that holds a client's affinities.
-    pub(crate) fn memory(&self, client: IpAddr) -> MutexGuard<'_, NatShard> {
+    pub(crate) fn affinity_shard(&self, client: IpAddr) -> MutexGuard<'_, NatShard> {
         self.shards[(self.secret.hash_one(client) >> 32) as usize % SHARDS].lock()
     }
 
@@ -710,7 +713,7 @@ impl NatTable {
     }
 
     /// The shard with this number; `None` past the last.
-    pub(crate) fn nth(&self, number: usize) -> Option<MutexGuard<'_, NatShard>> {
+    pub(crate) fn nth_shard(&self, number: usize) -> Option<MutexGuard<'_, NatShard>> {
         self.shards.get(number).map(Mutex::lock)
     }
 
@@ -725,6 +728,6 @@ impl NatTable {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.all.load(Ordering::Relaxed)
+        self.total_flows.load(Ordering::Relaxed)
     }
 }

@@ -69,7 +69,7 @@ impl NatTranslator {
                 && (is_here || context.is_outside_client(client.ip()))
                 && is_steady
                 && flow.unacknowledged.is_none()
-                && flow.volume == 0
+                && flow.bytes_per_sec == 0
                 && frontend.is_none_or(|frontend| frontend.limits.bytes_per_sec == 0)
                 && has_valid_backend(services, flow, now_ms)
                 && opening::recheck(context, flow).is_none();

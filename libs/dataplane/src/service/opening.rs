@@ -26,11 +26,11 @@ use crate::tables::OwnerLocation;
 /// How many backends are tried for one flow when the first ones already have a flow from the same client port.
 const MAX_CLASHES: usize = 8;
 /// The most ports tried in one search for an SNAT port.
-const MAX_PORTS: u16 = 2048;
+const MAX_PORT_ATTEMPTS: u16 = 2048;
 /// The lowest SNAT port.
-const FIRST_PORT: u16 = TRANSLATOR_PORTS.start;
+const FIRST_SNAT_PORT: u16 = TRANSLATOR_PORTS.start;
 /// The number of SNAT ports. They lie below the kernel's ephemeral ports, which published ports keep.
-const PORTS: u16 = TRANSLATOR_PORTS.end - FIRST_PORT;
+const SNAT_PORT_COUNT: u16 = TRANSLATOR_PORTS.end - FIRST_SNAT_PORT;
 
 /// One moment, by both clocks.
 #[derive(Clone, Copy, Debug)]
@@ -103,16 +103,16 @@ fn choose(
         return Err(DropReason::NoBackend);
     };
     let sibling = context.sibling_towards(key.protocol, key.src, backend.address);
-    let snat_address = sibling.or_else(|| context.stand_in(frontend, key.src, backend.address));
+    let snat_address = sibling.or_else(|| context.masquerade_address(frontend, key.src, backend.address));
     let mask = mask(flows, context, backend, key, snat_address, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
-        flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
+        flows.affinity_shard(client).set_affinity(client, frontend.vip, backend.address, until, now.ms);
     }
     let mut flow = NatFlow::new(key, frontend, backend, mask, now.at);
     flow.tried = tried.to_vec();
     flow.revision = context.services.revision;
-    flow.asked = context.tables.revision;
+    flow.filter_revision = context.tables.revision;
     Ok(flow)
 }
 
@@ -122,15 +122,15 @@ fn pick<'a>(
     frontend: &'a Frontend,
     client: IpAddr,
     pick_inputs: &PickInputs,
-    may_have: impl Fn(&Backend) -> bool,
+    is_eligible: impl Fn(&Backend) -> bool,
 ) -> Option<&'a Backend> {
     let now_ms = pick_inputs.now_ms;
-    let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now_ms));
+    let kept = frontend.affinity.and_then(|_| flows.affinity_shard(client).affinity(client, frontend.vip, now_ms));
     let kept = kept
         .and_then(|address| frontend.backend(address))
-        .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms));
-    let is_open = |backend: &Backend| may_have(backend) && !backend.state.is_avoided_by(client, now_ms);
-    kept.or_else(|| frontend.pick(pick_inputs, is_open)).or_else(|| frontend.pick(pick_inputs, &may_have))
+        .filter(|backend| is_eligible(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms));
+    let is_open = |backend: &Backend| is_eligible(backend) && !backend.state.is_avoided_by(client, now_ms);
+    kept.or_else(|| frontend.pick(pick_inputs, is_open)).or_else(|| frontend.pick(pick_inputs, &is_eligible))
 }
 
 /// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
@@ -150,8 +150,8 @@ pub(super) fn insert(
                 state.picked.fetch_add(1, Ordering::Relaxed);
                 return Ok(backend);
             }
-            Err(InsertError::Table) => return Err(DropReason::ServiceFlowsFull),
-            Err(InsertError::Taken) => {}
+            Err(InsertError::Full) => return Err(DropReason::ServiceFlowsFull),
+            Err(InsertError::KeyInUse) => {}
         }
         let avoided = [&tried[..], &[backend]].concat();
         flow = choose(flows, context, frontend, &key, sequence as u64, &avoided, now)?;
@@ -171,7 +171,7 @@ pub(super) fn retry(
 ) -> Option<Box<[u8]>> {
     let old = shard.remove(at)?;
     drop(shard);
-    if move_on(flows, context, &old, now).is_none() {
+    if fail_over(flows, context, &old, now).is_none() {
         // Nothing else to try: the flow stays, so that what came from the backend reaches the client.
         let _ = flows.shard(old.client).add(old, now.ms);
         return None;
@@ -181,7 +181,7 @@ pub(super) fn retry(
 
 /// Records that nothing listens for a flow's datagrams at its backend. The next datagram goes to another backend, if
 /// there is one.
-pub(super) fn leave(
+pub(super) fn abandon_backend(
     flows: &NatTable,
     mut shard: MutexGuard<'_, NatShard>,
     context: NatContext<'_>,
@@ -190,12 +190,12 @@ pub(super) fn leave(
 ) {
     let Some(old) = shard.remove(at) else { return };
     drop(shard);
-    let _ = move_on(flows, context, &old, now);
+    let _ = fail_over(flows, context, &old, now);
 }
 
 /// Records that a backend failed, and gives its flow, already removed from the table, to another backend if that is
 /// allowed.
-fn move_on(flows: &NatTable, context: NatContext<'_>, old: &NatFlow, now: FlowTime) -> Option<()> {
+fn fail_over(flows: &NatTable, context: NatContext<'_>, old: &NatFlow, now: FlowTime) -> Option<()> {
     let frontend = context.services.find_for(old.client.ip(), old.vip, old.protocol)?;
     note_failure(frontend, old.backend, old.client.ip(), now.ms);
     // A retry needs the saved SYN.
@@ -235,7 +235,7 @@ fn pick_inputs(flows: &NatTable, frontend: &Frontend, key: &NatKey, sequence: u6
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
 /// a neighbour on a bridge, a client talking to itself or to its own host, or the host talking to its containers. The
 /// reply must also be distinguishable from replies to the client's other connections, which may use the same port
-/// because the kernel chose it for another destination. `stand_in` replaces the client's address in any case.
+/// because the kernel chose it for another destination. `snat_address` replaces the client's address in any case.
 fn mask(
     flows: &NatTable,
     context: NatContext<'_>,
@@ -245,7 +245,7 @@ fn mask(
     now: FlowTime,
 ) -> Result<Option<SocketAddr>, DropReason> {
     let client = snat_address.unwrap_or(key.src.ip());
-    let shown = if context.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
+    let snat_ip = if context.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
         context.services.mask(client).ok_or(DropReason::NoBackend)?
     } else if snat_address.is_some() {
         client
@@ -258,7 +258,7 @@ fn mask(
         }
         client
     };
-    free_port(flows, context, key, backend.address, shown, now).map(Some)
+    free_port(flows, context, key, backend.address, snat_ip, now).map(Some)
 }
 
 impl NatContext<'_> {
@@ -269,10 +269,11 @@ impl NatContext<'_> {
             && !self.tables.in_pool(source)
     }
 
-    /// The gateway address, if the backend sees it instead of the client's. A public address is open to the world, so a container that
+    /// The SNAT address for a client: the gateway address, if the backend sees it instead of the client's.
+    /// A public address is open to the world, so a container that
     /// is barred from the backend only by network isolation is treated as an outside client.
     #[must_use]
-    pub fn stand_in(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> Option<IpAddr> {
+    pub fn masquerade_address(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> Option<IpAddr> {
         let (src, dst, protocol) = (client.ip(), backend.ip(), frontend.protocol);
         let is_masked = match frontend.clients {
             // The gateway address has rights that a spoke lacks.
@@ -298,11 +299,12 @@ impl NatContext<'_> {
     pub fn sibling_towards(&self, protocol: u8, client: SocketAddr, server: SocketAddr) -> Option<IpAddr> {
         let addresses = self.services.linked_with(client.ip())?;
         let sent = FlowTuple::between(protocol, client, server);
-        if !self.tables.policy.are_apart(&sent) || !self.tables.in_pool(sent.dst) {
+        if !self.tables.policy.are_in_different_networks(&sent) || !self.tables.in_pool(sent.dst) {
             return None;
         }
         let is_near = |src: &IpAddr| {
-            src.is_ipv4() == client.is_ipv4() && !self.tables.policy.are_apart(&FlowTuple { src: *src, ..sent })
+            src.is_ipv4() == client.is_ipv4()
+                && !self.tables.policy.are_in_different_networks(&FlowTuple { src: *src, ..sent })
         };
         addresses.iter().copied().find(is_near).filter(|_| !self.tables.decide_new(&sent).allows())
     }
@@ -318,7 +320,7 @@ impl NatContext<'_> {
         let decision =
             self.tables.decide_new(&FlowTuple { src, ..FlowTuple::between(frontend.protocol, client, backend) });
         // The host, and a client that calls itself, are judged under the service address.
-        decision.allows() || decision.missing().is_some() || self.hides_from(frontend.protocol, client, backend, None)
+        decision.allows() || decision.missing().is_some() || self.needs_snat(frontend.protocol, client, backend, None)
     }
 
     /// The policy's refusal of a connection to a proxy, by the address that is called. `None` for any other destination.
@@ -332,11 +334,11 @@ impl NatContext<'_> {
     /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
     #[must_use]
     pub fn hides(&self, protocol: u8, client: SocketAddr, backend: &Backend) -> bool {
-        self.hides_from(protocol, client, backend.address, backend.bridged)
+        self.needs_snat(protocol, client, backend.address, backend.bridged)
     }
 
     /// The same for a backend's address, and the block of its neighbours on a bridge.
-    pub(super) fn hides_from(
+    pub(super) fn needs_snat(
         &self,
         protocol: u8,
         client: SocketAddr,
@@ -360,12 +362,12 @@ impl NatContext<'_> {
                 || from == address
                 || is_host(from)
                 // A client that the filter bars from the host keeps its address, so that the filter can refuse it.
-                || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend).allows())
+                || (is_served_here || is_host(address)) && decide_to_host(*self, protocol, client, backend).allows())
     }
 }
 
 /// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
-fn ask(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> FilterDecision {
+fn decide_to_host(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> FilterDecision {
     let tuple = FlowTuple::between(protocol, client, backend);
     if context.tables.is_foreign_spoke(tuple.src) {
         let labels = label_use(context.tables, [context.tables.next_hop(tuple.src), None]);
@@ -385,8 +387,12 @@ pub(super) fn recheck(context: NatContext<'_>, flow: &mut NatFlow) -> Option<Dro
     if is_hidden && is_on_host && !is_host(client.ip()) {
         let snat_address =
             context.services.gateway_address(client.ip()).filter(|_| context.is_outside_client(client.ip()));
-        let decision =
-            ask(context, flow.protocol, SocketAddr::new(snat_address.unwrap_or(client.ip()), client.port()), backend);
+        let decision = decide_to_host(
+            context,
+            flow.protocol,
+            SocketAddr::new(snat_address.unwrap_or(client.ip()), client.port()),
+            backend,
+        );
         if decision.missing().is_some() {
             return Some(DropReason::IdentityUnknown);
         }
@@ -397,7 +403,7 @@ pub(super) fn recheck(context: NatContext<'_>, flow: &mut NatFlow) -> Option<Dro
     if let Some(refusal) = context.refusal_at_proxy(flow.protocol, flow.client, flow.vip) {
         return Some(if refusal.missing().is_some() { DropReason::IdentityUnknown } else { DropReason::PolicyRevoked });
     }
-    flow.asked = context.tables.revision;
+    flow.filter_revision = context.tables.revision;
     None
 }
 
@@ -415,10 +421,10 @@ pub(super) fn check_admitted(context: NatContext<'_>, client: IpAddr, instance: 
 /// The same for an inward flow from the proxy that was admitted under other tables.
 pub(super) fn recheck_inward(context: NatContext<'_>, flow: &mut NatFlow) -> Result<(), DropReason> {
     if let MeshLeg::FromProxy(client) = flow.leg
-        && flow.asked != context.tables.revision
+        && flow.filter_revision != context.tables.revision
     {
         check_admitted(context, client, flow.backend)?;
-        flow.asked = context.tables.revision;
+        flow.filter_revision = context.tables.revision;
     }
     Ok(())
 }
@@ -433,16 +439,16 @@ pub(super) fn free_port(
     context: NatContext<'_>,
     key: &NatKey,
     backend: SocketAddr,
-    shown: IpAddr,
+    snat_ip: IpAddr,
     now: FlowTime,
 ) -> Result<SocketAddr, DropReason> {
     // Choose the port so that both keys of the flow are in one shard.
     let shard = flows.shard_of(key.src);
     let mut held = flows.shard(key.src);
     let first = held.next_port;
-    let (sequence, mask) = (0..MAX_PORTS)
-        .map(|step| (first + step) % PORTS)
-        .map(|sequence| (sequence, SocketAddr::new(shown, FIRST_PORT + sequence)))
+    let (sequence, mask) = (0..MAX_PORT_ATTEMPTS)
+        .map(|step| (first + step) % SNAT_PORT_COUNT)
+        .map(|sequence| (sequence, SocketAddr::new(snat_ip, FIRST_SNAT_PORT + sequence)))
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
         .filter(|(_, mask)| !held.is_in_use(&NatKey { protocol: key.protocol, src: backend, dst: *mask }))
         .find(|(_, mask)| {
@@ -457,7 +463,7 @@ pub(super) fn free_port(
 pub(super) fn predict(flows: &NatTable, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
     let takes = |backend: &&Backend| backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms);
     if frontend.affinity.is_some()
-        && let Some(kept) = flows.memory(client).affinity(client, frontend.vip, now_ms)
+        && let Some(kept) = flows.affinity_shard(client).affinity(client, frontend.vip, now_ms)
         && let Some(backend) = frontend.backend(kept).filter(takes)
     {
         return Some(backend.id.to_string());

@@ -35,7 +35,7 @@ impl BackendState {
 
     /// Records that the backend has answered a client.
     pub(super) fn note_answer(&self, client: IpAddr) {
-        let (word, bit) = self.witnesses.bit(client);
+        let (word, bit) = self.witnesses.answered_bit(client);
         word.fetch_or(bit, Relaxed);
         if !self.witnesses.has_failed.load(Relaxed) {
             return;
@@ -57,7 +57,7 @@ pub(super) fn note_failure(frontend: &Frontend, address: SocketAddr, client: IpA
     // Compute these before taking the lock, because they inspect every backend.
     let may_eject_for_all = may_eject(frontend, |it| it.state.is_ejected_for_all(now_ms));
     let may_avoid = may_eject(frontend, |it| it.state.is_ejected_for(client, now_ms));
-    let (word, bit) = state.witnesses.bit(client);
+    let (word, bit) = state.witnesses.answered_bit(client);
     let was_answered = word.fetch_and(!bit, Relaxed) & bit != 0;
 
     let mut failed = state.witnesses.failed.lock();

@@ -19,7 +19,7 @@ pub(super) enum FlowSide {
 #[inline]
 pub(super) fn passes(flow: &mut NatFlow, headers: &Headers, from: FlowSide, now_ms: u64) -> bool {
     let bytes = u64::from(headers.total_len);
-    if !flow.frontend.volume.take(bytes, flow.volume, now_ms) {
+    if !flow.frontend.volume.take(bytes, flow.bytes_per_sec, now_ms) {
         flow.frontend.counts.limited.fetch_add(1, Ordering::Relaxed);
         return false;
     }
@@ -41,11 +41,11 @@ pub(super) fn note_client(flow: &mut NatFlow, headers: &Headers) {
         flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
     }
     if tcp.flags.rst() {
-        flow.enter(NatPhase::Closing);
+        flow.set_phase(NatPhase::Closing);
     } else if tcp.flags.fin() {
         flow.fins |= 1;
         if flow.fins == 3 {
-            flow.enter(NatPhase::Closing);
+            flow.set_phase(NatPhase::Closing);
         }
     }
 }
@@ -62,7 +62,7 @@ pub(super) fn note_backend(flow: &mut NatFlow, headers: &Headers, now: FlowTime)
         flow.expects[FlowSide::Backend as usize] = tcp.ack;
     }
     if tcp.is_some_and(|tcp| tcp.flags.rst()) {
-        flow.enter(NatPhase::Closing);
+        flow.set_phase(NatPhase::Closing);
         return false;
     }
     if flow.is_outside
@@ -77,7 +77,7 @@ pub(super) fn note_backend(flow: &mut NatFlow, headers: &Headers, now: FlowTime)
     if tcp.is_some_and(|tcp| tcp.flags.fin()) {
         flow.fins |= 2;
         if flow.fins == 3 {
-            flow.enter(NatPhase::Closing);
+            flow.set_phase(NatPhase::Closing);
         }
     }
     was_opening
@@ -85,7 +85,7 @@ pub(super) fn note_backend(flow: &mut NatFlow, headers: &Headers, now: FlowTime)
 
 /// Leaves the opening phase at the backend's first answer.
 fn note_answer(flow: &mut NatFlow, now: FlowTime) {
-    flow.enter(NatPhase::Open);
+    flow.set_phase(NatPhase::Open);
     flow.syn = None;
     flow.tried = Vec::new();
     flow.state.note_answer(flow.client.ip());
@@ -100,7 +100,7 @@ fn note_answer(flow: &mut NatFlow, now: FlowTime) {
 fn note_chunk(flow: &mut NatFlow, sctp: &SctpHeader, from: FlowSide) {
     if ends_association(&mut flow.expects, sctp, from as usize) {
         flow.fins = if sctp.chunk == SctpHeader::ABORT { 0 } else { 3 };
-        flow.enter(NatPhase::Closing);
+        flow.set_phase(NatPhase::Closing);
     }
 }
 

@@ -1,4 +1,5 @@
-//! The tickets in use. A ticket lasts for as long as the table has one of its client's connections to the proxy.
+//! The tickets in use. A *ticket* is an address that stands for the mesh proxy's right to act for one client.
+//! It lasts for as long as the table has one of its client's connections to the proxy.
 //!
 //! Each flow names its ticket, so tickets are restored with the flows and need no file of their own.
 
@@ -11,7 +12,7 @@ use overlay_wire::mesh::MeshSide;
 use parking_lot::Mutex;
 
 /// The addresses that are tried for a ticket. The flows fill a small part of the range at most.
-const PROBES: u64 = 16;
+const MAX_ADDRESS_ATTEMPTS: u64 = 16;
 /// How often ended tickets are forgotten, in milliseconds.
 const SWEEP_MS: u64 = 5000;
 /// How long an instance's answer shows that a client may call its service, in milliseconds. It outlasts a repeated SYN.
@@ -74,7 +75,7 @@ impl TicketTable {
         (client, called): (IpAddr, SocketAddr),
         hash: u64,
     ) -> Option<Arc<MeshTicket>> {
-        addresses(side, client, hash).find_map(|address| self.claim(address, (client, called)))
+        candidate_addresses(side, client, hash).find_map(|address| self.claim(address, (client, called)))
     }
 
     /// The same at one address; `None` if that stands for something else.
@@ -108,10 +109,10 @@ impl TicketTable {
 
 /// Whether [`TicketTable::issue`] may have chosen this address for a client, given the same hash.
 pub(super) fn may_stand_for(address: IpAddr, client: IpAddr, hash: u64) -> bool {
-    MeshSide::of(address).is_some_and(|side| addresses(side, client, hash).any(|tried| tried == address))
+    MeshSide::of(address).is_some_and(|side| candidate_addresses(side, client, hash).any(|tried| tried == address))
 }
 
 /// The addresses that a ticket may get, in the order in which they are tried.
-fn addresses(side: MeshSide, client: IpAddr, hash: u64) -> impl Iterator<Item = IpAddr> {
-    (0..PROBES).map(move |step| side.ticket(client, hash.wrapping_add(step)))
+fn candidate_addresses(side: MeshSide, client: IpAddr, hash: u64) -> impl Iterator<Item = IpAddr> {
+    (0..MAX_ADDRESS_ATTEMPTS).map(move |step| side.ticket(client, hash.wrapping_add(step)))
 }

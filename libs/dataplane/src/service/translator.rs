@@ -1,4 +1,7 @@
-//! Translates packets to virtual addresses, and their replies.
+//! Translates packets to virtual addresses, and their replies: the NAT behind services.
+//!
+//! *Forward* is from the client to a backend, and *backward* the reverse. A *mask* is the source that the backend sees instead of the
+//! client's (SNAT). A *ticket* is an address that stands for the mesh proxy's right to act for one client.
 
 mod detour;
 mod mesh;
@@ -134,7 +137,7 @@ impl NatTranslator {
         u64::try_from(now.saturating_duration_since(self.start).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn both(&self, at: Instant) -> (u64, FlowTime) {
+    fn flow_time(&self, at: Instant) -> (u64, FlowTime) {
         let ms = self.now_ms(at);
         (ms, FlowTime { at, ms })
     }
@@ -146,13 +149,13 @@ impl NatTranslator {
         self.fragmented.lock().expire(now_ms);
     }
 
-    /// Translates a packet from the TUN to a backend. `sums` says what its transport checksum field holds.
+    /// Translates a packet from the TUN to a backend. `checksum_state` says what its transport checksum field holds.
     pub fn forward(
         &self,
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         if !context.services.is_virtual(headers.dst) {
@@ -162,9 +165,9 @@ impl NatTranslator {
             return ForwardOutcome::Dropped(DropReason::SpoofedSource);
         }
         if context.services.mesh().is_some() && is_ticket(headers.dst) {
-            return self.to_ticket(context, headers, packet, sums, now);
+            return self.to_ticket(context, headers, packet, checksum_state, now);
         }
-        self.translate(context, headers, packet, sums, now)
+        self.translate(context, headers, packet, checksum_state, now)
     }
 
     fn translate(
@@ -172,12 +175,12 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
-        let (now_ms, now) = self.both(now);
+        let (now_ms, now) = self.flow_time(now);
         if headers.is_later_fragment() {
-            return match self.later_fragment(headers, packet, now_ms) {
+            return match self.rewrite_later_fragment(headers, packet, now_ms) {
                 true => ForwardOutcome::Translated,
                 false => ForwardOutcome::Dropped(DropReason::FragmentRefused),
             };
@@ -188,11 +191,11 @@ impl NatTranslator {
         let Some((src_port, dst_port)) = headers.ports() else { return ForwardOutcome::Refused(DropReason::NoService) };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
-        let ends = match self.backend_of(context, headers, &key, packet, now) {
+        let ends = match self.rewrite_for(context, headers, &key, packet, now) {
             Ok(ends) => ends,
             Err(outcome) => return outcome,
         };
-        self.change(headers, packet, &ends, sums, now_ms)
+        self.apply_rewrite(headers, packet, &ends, checksum_state, now_ms)
     }
 
     /// Whether a packet to an external address is for a service. A connection that began before the service had the address is not.
@@ -214,7 +217,7 @@ impl NatTranslator {
         }
         let Some((src_port, dst_port)) = headers.ports() else { return false };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        opens(headers)
+        may_open_flow(headers)
             && (context.services.find(dst, headers.protocol).is_some() || context.services.awaits(headers.dst))
             || has_flow(NatKey { protocol: headers.protocol, src, dst })
     }
@@ -227,23 +230,23 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         if self.flows.tickets.has_servers()
-            && let Some(outcome) = self.inward_reply(headers, packet, sums, now)
+            && let Some(outcome) = self.inward_reply(headers, packet, checksum_state, now)
         {
             return outcome;
         }
         if context.services.is_external(headers.dst) && self.is_for_service(context, headers, packet, self.now_ms(now))
         {
-            return self.translate(context, headers, packet, sums, now);
+            return self.translate(context, headers, packet, checksum_state, now);
         }
-        self.detour(context, headers, packet, sums, now)
+        self.detour(context, headers, packet, checksum_state, now)
     }
 
     /// The translation for a packet to a virtual address, from its existing flow or a new one.
-    fn backend_of(
+    fn rewrite_for(
         &self,
         context: NatContext<'_>,
         headers: &Headers,
@@ -251,10 +254,10 @@ impl NatTranslator {
         packet: &[u8],
         now: FlowTime,
     ) -> Result<AddressRewrite, ForwardOutcome> {
-        let (is_first, now_ms) = (opens(headers), now.ms);
+        let (is_first, now_ms) = (may_open_flow(headers), now.ms);
         let mut shard = self.flows.shard(key.src);
         if let Some((at, flow)) = shard.find(key, now_ms) {
-            if flow.asked != context.tables.revision
+            if flow.filter_revision != context.tables.revision
                 && let Some(reason) = opening::recheck(context, flow)
             {
                 if !reason.is_denial() {
@@ -263,36 +266,37 @@ impl NatTranslator {
                 shard.remove(at);
                 return Err(ForwardOutcome::Refused(reason));
             }
-            let here = keeps_backend(context.services, flow, now_ms);
+            let has_backend = keeps_backend(context.services, flow, now_ms);
             // SCTP clients often have a fixed port. One that starts again must not stay with a backend that has left.
-            let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(context.services, flow));
+            let has_backend = has_backend
+                && !(is_first && flow.protocol == protocol::SCTP && !backend_takes_new_flows(context.services, flow));
             let is_connection = is_connection(flow.protocol);
             let is_unsent = std::mem::take(&mut flow.is_unsent);
-            let is_copy = flow.phase == NatPhase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
-            if here && !(is_connection && is_first && flow.phase != NatPhase::Open && !is_copy) {
+            let is_duplicate = flow.phase == NatPhase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
+            if has_backend && !(is_connection && is_first && flow.phase != NatPhase::Open && !is_duplicate) {
                 if flow.revision != context.services.revision {
                     flow.revision = context.services.revision;
-                    adopt(context.services, flow);
+                    count_restored_flow(context.services, flow);
                 }
                 if !passes(flow, headers, FlowSide::Client, now_ms) {
                     return Err(ForwardOutcome::Dropped(DropReason::RateLimit));
                 }
                 note_client(flow, headers);
                 flow.touch(now_ms);
-                return Ok(forward_ends(flow));
+                return Ok(forward_rewrite(flow));
             }
             if is_connection && !is_first {
                 shard.remove(at);
                 return Err(ForwardOutcome::Refused(DropReason::BackendGone));
             }
-            if is_connection && flow.phase == NatPhase::Opening && here {
+            if is_connection && flow.phase == NatPhase::Opening && has_backend {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
                 // one.
                 drop(opening::retry(&self.flows, shard, context, at, now));
                 let mut shard = self.flows.shard(key.src);
                 if let Some((_, flow)) = shard.find(key, now_ms) {
                     flow.touch(now_ms);
-                    return Ok(forward_ends(flow));
+                    return Ok(forward_rewrite(flow));
                 }
             } else {
                 shard.remove(at);
@@ -312,8 +316,10 @@ impl NatTranslator {
         if is_ticket(key.dst.ip()) {
             return self.open_for_client(context, key, now).map_err(ForwardOutcome::Refused);
         }
-        let is_sure = || context.services.has_heard_members || context.services.has_address(key.dst.ip());
-        let refuse = |reason| if is_sure() { ForwardOutcome::Refused(reason) } else { ForwardOutcome::Dropped(reason) };
+        let is_table_complete = || context.services.has_heard_members || context.services.has_address(key.dst.ip());
+        let refuse = |reason| {
+            if is_table_complete() { ForwardOutcome::Refused(reason) } else { ForwardOutcome::Dropped(reason) }
+        };
         let frontend = context.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
         if !frontend.clients.are_outside() && context.is_outside_client(key.src.ip()) {
@@ -362,7 +368,7 @@ impl NatTranslator {
         let mut shard = self.flows.shard(key.src);
         shard
             .find(key, now_ms)
-            .map(|(_, flow)| forward_ends(flow))
+            .map(|(_, flow)| forward_rewrite(flow))
             .ok_or(ForwardOutcome::Dropped(DropReason::ServiceFlowsFull))
     }
 
@@ -370,7 +376,8 @@ impl NatTranslator {
     /// saw it, so a retransmission does not count as its failure. `headers` are those of the translated packet. A
     /// connection that the filter denies is forgotten; after a transient drop, an earlier packet may still be answered.
     pub fn note_dropped(&self, headers: &Headers, reason: DropReason, now: Instant) {
-        let Some((src_port, dst_port)) = headers.ports().filter(|_| is_connection(headers.protocol) && opens(headers))
+        let Some((src_port, dst_port)) =
+            headers.ports().filter(|_| is_connection(headers.protocol) && may_open_flow(headers))
         else {
             return;
         };
@@ -409,16 +416,16 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         is_answer: bool,
         now: Instant,
     ) -> BackwardOutcome {
         if context.services.is_empty() && self.detours.load(Ordering::Relaxed) == 0 {
             return BackwardOutcome::Direct;
         }
-        let (now_ms, now) = self.both(now);
+        let (now_ms, now) = self.flow_time(now);
         if headers.is_later_fragment() {
-            return if self.later_fragment(headers, packet, now_ms) {
+            return if self.rewrite_later_fragment(headers, packet, now_ms) {
                 BackwardOutcome::Translated
             } else {
                 BackwardOutcome::Direct
@@ -443,7 +450,7 @@ impl NatTranslator {
         else {
             return BackwardOutcome::Direct;
         };
-        if flow.asked != context.tables.revision
+        if flow.filter_revision != context.tables.revision
             && let Some(reason) = opening::recheck(context, flow)
         {
             if reason.is_denial() {
@@ -482,7 +489,7 @@ impl NatTranslator {
         flow.touch(now_ms);
         let ends = AddressRewrite { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
-        match self.change(headers, packet, &ends, sums, now_ms) {
+        match self.apply_rewrite(headers, packet, &ends, checksum_state, now_ms) {
             ForwardOutcome::Pending => BackwardOutcome::Pending,
             ForwardOutcome::Dropped(reason) => BackwardOutcome::Dropped(reason),
             _ => BackwardOutcome::Translated,
@@ -518,11 +525,11 @@ impl NatTranslator {
         } else if has_failed
             && flow.protocol == protocol::UDP
             && !flow.is_detour()
-            && is_its_own(headers, flow, context.services)
+            && is_from_backend(headers, flow, context.services)
         {
             // The datagram is lost. Its sender gets the error and may send it again.
-            flow.enter(NatPhase::Closing);
-            opening::leave(&self.flows, shard, context, at, now);
+            flow.set_phase(NatPhase::Closing);
+            opening::abandon_backend(&self.flows, shard, context, at, now);
         } else {
             drop(shard);
         }
@@ -534,35 +541,35 @@ impl NatTranslator {
     }
 
     /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
-    fn change(
+    fn apply_rewrite(
         &self,
         headers: &Headers,
         packet: &mut [u8],
         ends: &AddressRewrite,
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now_ms: u64,
     ) -> ForwardOutcome {
         if headers.is_partial() {
-            return self.change_first_fragment(headers, packet, ends, sums, now_ms);
+            return self.rewrite_first_fragment(headers, packet, ends, checksum_state, now_ms);
         }
-        rewrite::ends(packet, headers, ends, sums);
+        rewrite::ends(packet, headers, ends, checksum_state);
         ForwardOutcome::Translated
     }
 
     #[cold]
-    fn change_first_fragment(
+    fn rewrite_first_fragment(
         &self,
         headers: &Headers,
         packet: &mut [u8],
         ends: &AddressRewrite,
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now_ms: u64,
     ) -> ForwardOutcome {
         let mut fragmented = self.fragmented.lock();
         let moves = |end: Option<SocketAddr>, port| end.is_some_and(|end| end.port() != port);
         let Some(sctp) = headers.sctp().filter(|it| moves(ends.src, it.src_port) || moves(ends.dst, it.dst_port))
         else {
-            rewrite::ends(packet, headers, ends, sums);
+            rewrite::ends(packet, headers, ends, checksum_state);
             fragmented.remember(headers, ends, now_ms);
             return ForwardOutcome::Translated;
         };
@@ -570,7 +577,7 @@ impl NatTranslator {
             let is_kept = fragmented.keep(headers, packet, ends, now_ms);
             return if is_kept { ForwardOutcome::Pending } else { ForwardOutcome::Dropped(DropReason::FragmentLimit) };
         };
-        rewrite::ends(packet, headers, ends, sums);
+        rewrite::ends(packet, headers, ends, checksum_state);
         let header = packet.get_mut(headers.l4_offset.into()..).unwrap_or_default();
         crc32c::update_ports(header, (sctp.src_port, sctp.dst_port), len);
         ForwardOutcome::Translated
@@ -584,14 +591,14 @@ impl NatTranslator {
         (last.protocol == protocol::SCTP && last.is_later_fragment()).then(|| self.fragmented.lock().release(last))?
     }
 
-    fn later_fragment(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> bool {
+    fn rewrite_later_fragment(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> bool {
         let ends = self.fragmented.lock().ends_of(headers, now_ms);
         ends.is_some_and(|ends| rewrite::ends(packet, headers, &ends, ChecksumState::Complete))
     }
 }
 
 /// Whether a packet may begin a flow: a SYN, an INIT, or any datagram.
-fn opens(headers: &Headers) -> bool {
+fn may_open_flow(headers: &Headers) -> bool {
     match &headers.transport {
         Transport::Tcp(tcp) => tcp.flags.syn() && !tcp.flags.ack() && !tcp.flags.rst() && !tcp.flags.fin(),
         Transport::Sctp(sctp) => sctp.is_init(),
@@ -616,7 +623,7 @@ fn is_unreachable(headers: &Headers) -> bool {
 /// Whether an unreachable error comes from the backend itself, or from its host because the container is gone. Errors
 /// from others are not trusted. A filter's error concerns this client only, and others may still get in (RFC 1812
 /// section 5.2.7.1, RFC 4443 section 3.1).
-fn is_its_own(headers: &Headers, flow: &NatFlow, services: &ServiceTable) -> bool {
+fn is_from_backend(headers: &Headers, flow: &NatFlow, services: &ServiceTable) -> bool {
     let Transport::Icmp(icmp) = headers.transport else { return false };
     let is_prohibited = match headers.protocol {
         protocol::ICMP => matches!(icmp.code, 9 | 10 | 13),
@@ -626,7 +633,7 @@ fn is_its_own(headers: &Headers, flow: &NatFlow, services: &ServiceTable) -> boo
     !is_prohibited && (headers.src == flow.backend.ip() || host() == Some(headers.src))
 }
 
-fn forward_ends(flow: &NatFlow) -> AddressRewrite {
+fn forward_rewrite(flow: &NatFlow) -> AddressRewrite {
     AddressRewrite { src: flow.mask, dst: Some(flow.backend) }
 }
 
@@ -658,26 +665,26 @@ pub(super) fn has_valid_backend(services: &ServiceTable, flow: &NatFlow, now_ms:
 /// Whether a flow is shown under another address of its container, which has left that network since.
 fn has_lost_link(services: &ServiceTable, flow: &NatFlow) -> bool {
     let client = flow.owner();
-    let Some(shown) = flow.mask.map(|mask| mask.ip()).filter(|shown| *shown != client) else { return false };
+    let Some(snat_ip) = flow.mask.map(|mask| mask.ip()).filter(|snat_ip| *snat_ip != client) else { return false };
     let is_of_host =
-        is_ticket(shown) || [services.mask(client), services.gateway_address(client)].contains(&Some(shown));
+        is_ticket(snat_ip) || [services.mask(client), services.gateway_address(client)].contains(&Some(snat_ip));
     services.has_heard_members
         && !is_of_host
         && !flow.is_outside
-        && !services.linked_with(client).is_some_and(|own| own.contains(&shown))
+        && !services.linked_with(client).is_some_and(|own| own.contains(&snat_ip))
 }
 
 /// Whether a flow's backend still gets new flows.
-fn takes_new(services: &ServiceTable, flow: &NatFlow) -> bool {
+fn backend_takes_new_flows(services: &ServiceTable, flow: &NatFlow) -> bool {
     let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
     frontend.and_then(|frontend| frontend.backend(flow.backend)).is_some_and(|backend| !backend.draining)
 }
 
 /// Adds a restored flow to its backend's counters.
-fn adopt(services: &ServiceTable, flow: &mut NatFlow) {
+fn count_restored_flow(services: &ServiceTable, flow: &mut NatFlow) {
     let Some(frontend) = services.find_for(flow.client.ip(), flow.vip, flow.protocol) else { return };
     let Some(backend) = frontend.backend(flow.backend) else { return };
-    flow.count_with(frontend, backend);
+    flow.move_counts_to(frontend, backend);
 }
 
 impl NatTranslator {
@@ -685,9 +692,15 @@ impl NatTranslator {
     /// connection, or `None` past the last shard.
     ///
     /// The client of an SCTP association gets an ABORT in answer to its next packet.
-    pub fn end_orphaned_flows(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<FlowResets>> {
+    pub fn end_orphaned_flows(
+        &self,
+        services: &ServiceTable,
+        shard_index: usize,
+        now: Instant,
+    ) -> Option<Vec<FlowResets>> {
         let now_ms = self.now_ms(now);
-        let ended = self.flows.nth(part)?.take_out(|flow| !has_valid_backend(services, flow, now_ms));
+        let ended =
+            self.flows.nth_shard(shard_index)?.remove_matching(|flow| !has_valid_backend(services, flow, now_ms));
         let connections =
             ended.into_iter().filter(|flow| flow.protocol == protocol::TCP && flow.phase == NatPhase::Open);
         let endings = connections.map(|flow| {
@@ -706,8 +719,8 @@ impl NatTranslator {
     pub fn save(&self, now: Instant) -> Vec<SavedFlow> {
         let now_ms = self.now_ms(now);
         let mut all = Vec::new();
-        for part in 0..super::flows::SHARDS {
-            let Some(shard) = self.flows.nth(part) else { break };
+        for shard_index in 0..super::flows::SHARDS {
+            let Some(shard) = self.flows.nth_shard(shard_index) else { break };
             let is_open = |flow: &&NatFlow| {
                 matches!(flow.phase, NatPhase::Open | NatPhase::Idle) && flow.unacknowledged.is_none()
             };
@@ -734,7 +747,7 @@ impl NatTranslator {
     /// Restores flows of an earlier run and returns how many. Masks keep their port, which falls into a different shard
     /// if the hash keys differ; masked flows are then skipped.
     pub fn restore(&self, saved: &[SavedFlow], now: Instant) -> usize {
-        let (now_ms, now) = self.both(now);
+        let (now_ms, now) = self.flow_time(now);
         let fits = |saved: &&SavedFlow| {
             saved.mask.is_none_or(|mask| self.flows.shard_of(mask) == self.flows.shard_of(saved.client))
         };

@@ -33,7 +33,7 @@ pub struct UncheckedSweep {
 pub struct SweepResult {
     /// The connections to close.
     pub resets: Vec<ConnectionResets>,
-    /// The addresses whose labels decide whether a rule covers their connections.
+    /// The addresses whose labels are needed to decide whether a rule covers their connections.
     pub wanted_labels: Vec<IpAddr>,
 }
 
@@ -86,7 +86,7 @@ impl UncheckedSweep {
         for tuple in connections.iter().filter(|tuple| translator.bypasses_proxy(context, tuple, now)) {
             let decision = context.tables.decide_again(tuple);
             if let Some(end) = decision.missing() {
-                result.wanted_labels.push(end.of(tuple));
+                result.wanted_labels.push(end.address_in(tuple));
             } else if decision.allows() {
                 match context.conntrack.resets_if_idle(tuple, now) {
                     Some(resets) => result.resets.push(resets),

@@ -127,7 +127,7 @@ impl Node {
         };
         let pod_policy = PodPolicyBuilder::default().build(&Arc::new(NetworkPolicySet::compile(&tables)), &population);
         let mut node = Self::new(0, 100);
-        node.tables.policy = CompiledPolicy::default().with_gates(Some(Arc::new(pod_policy)));
+        node.tables.policy = CompiledPolicy::default().with_pod_policy(Some(Arc::new(pod_policy)));
         node
     }
 

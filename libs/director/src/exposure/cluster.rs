@@ -97,7 +97,8 @@ pub(crate) struct ClusterHost<'a> {
 }
 
 impl ClusterHost<'_> {
-    /// One of the addresses that it keeps for itself, in the family of another: 1 is its own, and 2 and 3 stand in for clients.
+    /// The address with this number in the host's prefix. 1 is the host's own. 2 and 3 replace a client's source address (SNAT),
+    /// at published ports and at public addresses respectively.
     pub(crate) fn numbered(&self, number: u128, like: IpAddr) -> Option<IpAddr> {
         self.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number)
     }

@@ -88,7 +88,7 @@ fn ingress_note(context: &ExposureContext) -> Option<String> {
     (view.kind == HostKind::Node || kinds.any(|kind| kind == HostKind::Node)).then(|| INGRESSES_ELSEWHERE.to_owned())
 }
 
-/// Names the hosts whose filters this host cannot stand in for.
+/// Names the hosts for which the report may be wrong, because they have another policy or pod policies that this host lacks.
 fn unjudged_notes(context: &ExposureContext, reports: &ExposureReports) -> Vec<String> {
     let own = report::fingerprint(&context.policy);
     let hosts_with = |has: &dyn Fn(&HostExposure) -> bool| {

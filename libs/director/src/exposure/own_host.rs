@@ -43,7 +43,10 @@ impl HostExposure {
             addresses: context.host.own_addresses.clone(),
             policy: fingerprint(&context.policy),
             is_node: tables.is_node,
-            has_network_policies: tables.policy.gates().is_some_and(|pod_policy| !pod_policy.policies().is_empty()),
+            has_network_policies: tables
+                .policy
+                .pod_policy()
+                .is_some_and(|pod_policy| !pod_policy.policies().is_empty()),
         };
 
         let alone = report.clone().alone(context);

@@ -103,7 +103,7 @@ pub(crate) fn pod_policy_blocks(policy: &CompiledPolicy) -> impl Iterator<Item =
 }
 
 fn pod_policy_rules(policy: &CompiledPolicy) -> impl Iterator<Item = &PolicyRule> {
-    let policies = policy.gates().into_iter().flat_map(|pod_policy| pod_policy.policies().all());
+    let policies = policy.pod_policy().into_iter().flat_map(|pod_policy| pod_policy.policies().all());
     policies.flat_map(|(_, policy)| {
         PolicyDirection::ALL.into_iter().filter_map(|direction| policy.rules(direction)).flatten()
     })

@@ -273,9 +273,9 @@ fn add_pod_policy(
     entry_points: &NodeEntryPoints,
 ) -> HostPolicy {
     match pod_policy {
-        Some(pod_policy) => {
-            rules.with_gates(pod_policy, &entry_points.addresses).with_host_ports(pod_policy, &entry_points.published)
-        }
+        Some(pod_policy) => rules
+            .with_pod_policy(pod_policy, &entry_points.addresses)
+            .with_host_ports(pod_policy, &entry_points.published),
         None => rules,
     }
 }

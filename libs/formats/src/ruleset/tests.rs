@@ -36,7 +36,7 @@ fn packet_is_accepted_only_by_rules_that_can_match_it() {
         ("jump f", true, true),
     ] {
         let text = listing(rules);
-        let verdicts = tables(&text)[0].fates("f", &PACKET);
+        let verdicts = tables(&text)[0].udp_verdicts("f", &PACKET);
         assert_eq!((verdicts.accepted, verdicts.dropped), (accepted, dropped), "{rules}");
     }
 }
@@ -55,7 +55,7 @@ fn listing_that_is_cut_anywhere_is_read_without_a_panic() {
     let text = listing("iifname != { \"a\", \"b\"} udp dport 1-2 counter jump open comment \"é {\"");
     for (end, _) in text.char_indices() {
         for table in tables(&text[..end]) {
-            let _ = table.fates("f", &PACKET);
+            let _ = table.udp_verdicts("f", &PACKET);
         }
     }
 }

@@ -114,13 +114,13 @@ pub struct PossibleVerdicts {
 impl NftTable<'_> {
     /// Follows a UDP packet through a base chain and the chains it leads to. A table of another family accepts it.
     #[must_use]
-    pub fn fates(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
+    pub fn udp_verdicts(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
         self.verdicts_of(chain, packet, UDP)
     }
 
     /// The same for a TCP packet.
     #[must_use]
-    pub fn tcp_fates(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
+    pub fn tcp_verdicts(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
         self.verdicts_of(chain, packet, TCP)
     }
 

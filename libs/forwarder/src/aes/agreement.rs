@@ -61,7 +61,7 @@ impl KeyAgreement {
 
     /// Whether both ends ask for AES.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.parties.is_some()
     }
 
@@ -106,7 +106,7 @@ impl KeyAgreement {
     /// Whether [`Self::poll_transmit`] should be called before the next tick.
     #[must_use]
     pub fn is_due(&self, now: Instant) -> bool {
-        self.receiver.has_answers() || self.is_wanted() && self.sender.is_due(now)
+        self.receiver.has_answers() || self.is_requested() && self.sender.is_due(now)
     }
 
     /// Runs the timers, and returns the next datagram. To be called until `None`, at least every 250 ms.
@@ -153,6 +153,6 @@ impl KeyAgreement {
 
 impl fmt::Debug for KeyAgreement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyAgreement").field("is_wanted", &self.is_wanted()).finish_non_exhaustive()
+        f.debug_struct("KeyAgreement").field("is_wanted", &self.is_requested()).finish_non_exhaustive()
     }
 }

@@ -176,7 +176,7 @@ impl Worker {
         };
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         if !self.deferred.insert(&mut self.buffers, context.now + self.engine.delay(), target, vnet, packet.parts()) {
-            self.engine.count_no_room(segments);
+            self.engine.count_queue_full(segments);
         }
     }
 

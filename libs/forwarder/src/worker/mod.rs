@@ -343,7 +343,7 @@ impl Worker {
         self.follow_load(now);
         self.expire(now);
         self.report_rules(now);
-        if let Some(batch) = self.engine.take_sightings(now) {
+        if let Some(batch) = self.engine.take_flow_events(now) {
             self.shared.sightings.push(batch);
         }
         if self.engine.has_offers() {
@@ -431,7 +431,7 @@ impl Worker {
         if let Some(until_report) = self.decisions.timeout(now) {
             timeout = timeout.min(until_report);
         }
-        if let Some(due) = self.engine.sightings_due_at() {
+        if let Some(due) = self.engine.flow_events_due_at() {
             timeout = timeout.min(timeout_until(due, now));
         }
         if let Some(due) = self.unchecked_sweep.poll_timeout() {

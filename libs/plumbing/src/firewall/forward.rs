@@ -157,7 +157,7 @@ fn drops(
 ) -> bool {
     [PacketDestination::ForwardedV4, PacketDestination::ForwardedV6].into_iter().any(|destination| {
         let packet = PacketPattern { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking };
-        !found.table.fates(found.name, &packet).accepted
+        !found.table.udp_verdicts(found.name, &packet).accepted
     })
 }
 

@@ -54,20 +54,22 @@ pub fn server_problems<'a>(
         ports: server.port()..=server.port(),
         tracking: ConntrackState::Translated,
     };
-    dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &query).accepted).map(move |found| {
-        let family = if address.is_ipv4() { "ip" } else { "ip6" };
-        let command = match found.manager() {
-            FirewallManager::Ufw => format!("ufw allow to {address}"),
-            FirewallManager::Firewalld => ALLOW_TRANSLATED.to_owned(),
-            _ => insert(&found, &format!("-d {address}"), &format!("{family} daddr {address}")),
-        };
-        problem(
-            FIREWALL,
-            format!("{} drops containers' queries to {address}", firewall(&found)),
-            "they get no responses from this host about names and services",
-            command,
-        )
-    })
+    dropping(tables, ours).filter(move |found| !found.table.udp_verdicts(found.name, &query).accepted).map(
+        move |found| {
+            let family = if address.is_ipv4() { "ip" } else { "ip6" };
+            let command = match found.manager() {
+                FirewallManager::Ufw => format!("ufw allow to {address}"),
+                FirewallManager::Firewalld => ALLOW_TRANSLATED.to_owned(),
+                _ => insert(&found, &format!("-d {address}"), &format!("{family} daddr {address}")),
+            };
+            problem(
+                FIREWALL,
+                format!("{} drops containers' queries to {address}", firewall(&found)),
+                "they get no responses from this host about names and services",
+                command,
+            )
+        },
+    )
 }
 
 fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {

@@ -193,7 +193,7 @@ impl Node {
         let own = [&config.host_addresses, self.plumber.underlay_addresses()].concat();
         let policy =
             HostPolicy::of_node(&rules.parse().unwrap(), &|_: &str| None, &config.own_prefixes, &Default::default());
-        let policy = policy.with_gates(&pod_policy, &own);
+        let policy = policy.with_pod_policy(&pod_policy, &own);
         self.plumber.apply_host_policy(&policy.with_host_ports(&pod_policy, &self.plumber.openings())).unwrap();
     }
 

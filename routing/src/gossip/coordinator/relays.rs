@@ -50,7 +50,7 @@ impl Gossip {
 
     /// The listeners that this host needs streams to.
     #[must_use]
-    pub fn wanted_streams(&self) -> &[StreamTarget] {
+    pub fn desired_streams(&self) -> &[StreamTarget] {
         &self.transport.relaying.streams
     }
 

@@ -132,7 +132,7 @@ fn ephemeral_label(timeout_s: u32) -> MemberLabels {
 #[test]
 fn silent_host_is_removed_after_its_time_and_is_told_when_it_returns() {
     let mut fleet = Fleet::new(3, 2);
-    let capacity = fleet.issuer.room();
+    let capacity = fleet.issuer.remaining_capacity();
     for node in [2, 3] {
         fleet.sim.nodes[node].alive = false;
     }
@@ -141,7 +141,7 @@ fn silent_host_is_removed_after_its_time_and_is_told_when_it_returns() {
 
     fleet.run(40);
     assert_eq!([0, 1, 4].map(|node| fleet.members_at(node)), [3; 3], "the lasting host stays");
-    assert_eq!(fleet.issuer.room(), capacity + 1);
+    assert_eq!(fleet.issuer.remaining_capacity(), capacity + 1);
     assert!(fleet.issuer.revoked().is_empty());
 
     // The lasting one has missed the removal, and must not bring the other back.

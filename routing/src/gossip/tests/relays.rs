@@ -248,10 +248,10 @@ fn listeners_are_called_only_without_a_direct_path() {
     let mut sim = settled(3, 1);
     sim.nodes[1].gossip.set_relay_settings(RelaySettings { stream_port: 443, ..RelaySettings::default() });
     sim.run_for(SECOND * 5);
-    assert_eq!(sim.nodes[0].gossip.wanted_streams(), []);
+    assert_eq!(sim.nodes[0].gossip.desired_streams(), []);
     sim.partition(&[0], &[1, 2]);
-    sim.run_until(SECOND * 4, |sim| !sim.nodes[0].gossip.wanted_streams().is_empty());
-    assert_eq!(sim.nodes[0].gossip.wanted_streams()[0].addresses, [SocketAddr::new(address(1).ip(), 443)]);
+    sim.run_until(SECOND * 4, |sim| !sim.nodes[0].gossip.desired_streams().is_empty());
+    assert_eq!(sim.nodes[0].gossip.desired_streams()[0].addresses, [SocketAddr::new(address(1).ip(), 443)]);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn two_issuers_of_one_export_share_its_part_and_their_revocations() {
     let pending = bench.issuer.export(b"passphrase", CHEAP, &[9; 40]).expect("room");
     let file = bench.issuer.commit(pending).expect("fresh");
     let mut twins = [10, 11].map(|n| (key(n).host_id(), Issuer::import(&file, b"passphrase").expect("right")));
-    let (mut members, capacity) = (Members::default(), twins[0].1.room());
+    let (mut members, capacity) = (Members::default(), twins[0].1.remaining_capacity());
     let unheard = twins.each_ref().map(|(_, issuer)| {
         let pending = issuer.admit(&key(1).public(), "h1", &request(1), NOW).expect("room");
         Issuer::restore(&issuer.state_bytes()).expect("whole").commit(pending).expect("fresh")

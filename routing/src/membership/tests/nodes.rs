@@ -60,10 +60,13 @@ fn gateways(hosts: &[u8]) -> GatewayAssignment {
 #[test]
 fn node_gets_its_name_and_exactly_its_subnets() {
     let (mut bench, node) = (bench(), node("n1", &["10.42.1.64/26"]));
-    let capacity = bench.issuer.room();
+    let capacity = bench.issuer.remaining_capacity();
     let certificate = join(&mut bench, &node, 1);
     assert_eq!(NodeAttributes::of(&certificate, &bench.issuer.settings().pool), Some(node));
-    assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, MemberRights::NONE, capacity));
+    assert_eq!(
+        (certificate.grants.len(), certificate.rights, bench.issuer.remaining_capacity()),
+        (1, MemberRights::NONE, capacity)
+    );
 }
 
 #[test]

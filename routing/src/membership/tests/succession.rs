@@ -28,13 +28,13 @@ fn rebuilt_cluster_reaches_its_old_size_and_takes_old_subnets_last() {
 fn blocks_of_a_demoted_issuer_return_without_subnets_in_use() {
     let mut first = Bench::new(&["10.42.0.0/16"]).issuer;
     let second = Issuer::restore(&first.commit(first.split().unwrap()).unwrap()).unwrap();
-    assert_eq!(first.room() + second.room(), 255);
+    assert_eq!(first.remaining_capacity() + second.remaining_capacity(), 255);
     assert_eq!(first.exports(), 0, "a second issuer is not a backup");
 
     let mut blocks: Vec<Prefix> = second.slice().free().collect();
     blocks.extend([prefix("10.42.0.0/24"), prefix("10.43.0.0/16")]);
     first.commit(first.reclaim(&blocks)).unwrap();
-    assert_eq!(first.room(), 255);
+    assert_eq!(first.remaining_capacity(), 255);
 }
 
 #[test]

@@ -160,7 +160,7 @@ fn drops_queries(table: &NftTable<'_>, is_ipv4: bool) -> bool {
         ports: 32_768..=32_768,
         tracking: ConntrackState::Translated,
     };
-    !table.fates("INPUT", &query).accepted
+    !table.udp_verdicts("INPUT", &query).accepted
 }
 
 fn effect(rule: &str, port: FirewallPort) -> Option<RuleEffect> {

@@ -1,4 +1,4 @@
-//! What a recording keeps of real flows, and what it does when it is full.
+//! Tests of recordings: the data kept of real flows, and the behaviour when full.
 
 use super::*;
 use overlay_wire::policy::recorded::RecordedEndKind;
@@ -33,8 +33,8 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
     }
 
     let mut recording = ActiveRecording::default();
-    recording.handle_sightings(
-        &world.engine.take_sightings(world.now + FLOW_EVENT_DELAY).unwrap(),
+    recording.handle_flow_events(
+        &world.engine.take_flow_events(world.now + FLOW_EVENT_DELAY).unwrap(),
         describe,
         world.now,
     );

@@ -153,7 +153,7 @@ fn container_at_the_address_of_a_device_cannot_use_its_rights_elsewhere() {
 fn rule_about_a_device_leaves_a_registered_port_open() {
     let is_open = |from: &str| {
         let rules = format!("allow tcp/8080 from {from} to any").parse().unwrap();
-        ServedPorts::new([(ip(HOST), 8080).into()].into(), &rules, &Names).has(&tuple(NEIGHBOUR, HOST, 8080))
+        ServedPorts::new([(ip(HOST), 8080).into()].into(), &rules, &Names).admits(&tuple(NEIGHBOUR, HOST, 8080))
     };
     assert!(is_open("device:laptop") && !is_open("role=admin"));
 }

@@ -9,7 +9,7 @@ use crate::policy::FlowTuple;
 impl NetworkPolicySet {
     /// Names a rule, as in `NetworkPolicy shop/web, ingress rule 2`.
     #[must_use]
-    pub fn rule_words(&self, direction: PolicyDirection, rule: RuleRef) -> String {
+    pub fn describe_rule(&self, direction: PolicyDirection, rule: RuleRef) -> String {
         let name = self.rule(direction, rule).map(|rule| &rule.name).filter(|name| !name.is_empty());
         let name = name.map_or_else(String::new, |name| format!(" {name:?}"));
         format!("{}, {direction} rule {}{name}", self.describe_policy(rule.policy), rule.place + 1)
@@ -17,9 +17,9 @@ impl NetworkPolicySet {
 
     /// Says why a pod's policy denies a flow, or would without audit.
     #[must_use]
-    pub fn denial_words(&self, direction: PolicyDirection, source: DenialSource) -> String {
+    pub fn describe_denial(&self, direction: PolicyDirection, source: DenialSource) -> String {
         match source {
-            DenialSource::Rule(rule) => format!("{} denies it", self.rule_words(direction, rule)),
+            DenialSource::Rule(rule) => format!("{} denies it", self.describe_rule(direction, rule)),
             DenialSource::Isolation(policy) => {
                 format!("{} isolates the pod, and no {direction} rule allows it", self.describe_policy(policy))
             }
@@ -28,7 +28,7 @@ impl NetworkPolicySet {
 
     /// Says what was decided in one direction.
     #[must_use]
-    pub fn ruling_words(&self, direction: PolicyDirection, verdict: PodVerdict) -> String {
+    pub fn describe_verdict(&self, direction: PolicyDirection, verdict: PodVerdict) -> String {
         let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
         match verdict {
             PodVerdict::Open => "no policy decides, so it passes".to_owned(),
@@ -38,27 +38,27 @@ impl NetworkPolicySet {
             {
                 format!(
                     "{} allows it, for the requests in the annotation {HTTP_ANNOTATION}",
-                    self.rule_words(direction, rule)
+                    self.describe_rule(direction, rule)
                 )
             }
-            PodVerdict::Accepted(rule) => format!("{} allows it", self.rule_words(direction, rule)),
+            PodVerdict::Accepted(rule) => format!("{} allows it", self.describe_rule(direction, rule)),
             PodVerdict::Audited(source) => {
                 format!(
                     "{}, but the policy is on audit, so it passes and is logged",
-                    self.denial_words(direction, source)
+                    self.describe_denial(direction, source)
                 )
             }
-            PodVerdict::Denied(source) => self.denial_words(direction, source),
+            PodVerdict::Denied(source) => self.describe_denial(direction, source),
             PodVerdict::Vacant => "this node knows no pod with that address".to_owned(),
             PodVerdict::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
             PodVerdict::Undecided(rule) => {
-                let rule = self.rule_words(direction, rule);
+                let rule = self.describe_rule(direction, rule);
                 format!("{rule} needs the labels of the other pod; it passes, because no enforced policy can deny it")
             }
             PodVerdict::AwaitsCounterpart(rule) => {
                 format!(
                     "{} needs the labels of the other pod, which are not known here; {wait}",
-                    self.rule_words(direction, rule)
+                    self.describe_rule(direction, rule)
                 )
             }
         }
@@ -77,18 +77,18 @@ impl NetworkPolicySet {
 impl CompiledPodPolicy {
     /// Describes the verdict that stops a flow on this node, or else all its verdicts. The list may be empty.
     #[must_use]
-    pub fn passage_words(&self, tuple: &FlowTuple, verdicts: &PodVerdicts) -> Vec<String> {
+    pub fn describe_verdicts(&self, tuple: &FlowTuple, verdicts: &PodVerdicts) -> Vec<String> {
         let describe = |(direction, verdict)| {
             let (preposition, address) =
                 if direction == PolicyDirection::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
             let pod =
                 self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
-            format!("{direction} {preposition} {pod}: {}", self.policies.ruling_words(direction, verdict))
+            format!("{direction} {preposition} {pod}: {}", self.policies.describe_verdict(direction, verdict))
         };
         match verdicts.obstacle() {
             Some(obstacle) => vec![describe(obstacle)],
             None if self.policies.is_empty() => Vec::new(),
-            None => verdicts.rulings().map(describe).collect(),
+            None => verdicts.by_direction().map(describe).collect(),
         }
     }
 }

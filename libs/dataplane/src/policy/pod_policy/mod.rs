@@ -54,7 +54,7 @@ pub struct PodVerdicts {
 
 impl PodVerdicts {
     /// The directions that apply, in order, with their verdicts.
-    pub fn rulings(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
+    pub fn by_direction(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
         PolicyDirection::ALL
             .into_iter()
             .zip([self.egress, self.ingress])
@@ -64,8 +64,9 @@ impl PodVerdicts {
     /// The verdict that stops the flow. A denial takes precedence, because waiting could not change the outcome.
     #[must_use]
     pub fn obstacle(&self) -> Option<(PolicyDirection, PodVerdict)> {
-        let denial = self.rulings().find(|(_, verdict)| matches!(verdict, PodVerdict::Denied(_) | PodVerdict::Vacant));
-        denial.or_else(|| self.rulings().find(|(_, verdict)| !verdict.allows()))
+        let denial =
+            self.by_direction().find(|(_, verdict)| matches!(verdict, PodVerdict::Denied(_) | PodVerdict::Vacant));
+        denial.or_else(|| self.by_direction().find(|(_, verdict)| !verdict.allows()))
     }
 }
 
@@ -124,7 +125,7 @@ impl CompiledPodPolicy {
 
     /// Whether an address belongs to another node that has not reported its pod.
     #[must_use]
-    pub fn awaits_occupant(&self, address: IpAddr) -> bool {
+    pub fn awaits_pod(&self, address: IpAddr) -> bool {
         matches!(self.locate(address), EndLocation::Elsewhere(OtherEnd::Unknown))
     }
 

@@ -26,7 +26,7 @@ pub(in crate::policy) struct AllowedRequests<'a> {
 impl CompiledPodPolicy {
     /// Whether any NetworkPolicy limits requests.
     #[must_use]
-    pub fn limits_requests(&self) -> bool {
+    pub fn has_request_rules(&self) -> bool {
         self.policies.list(PolicyDirection::Ingress).has_limits
     }
 

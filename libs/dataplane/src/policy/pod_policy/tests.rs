@@ -65,7 +65,8 @@ fn pod_policy(policies: Vec<KubernetesPolicy>, pod_addresses: &PodAddresses) -> 
 
 fn enforce(world: &mut World, rules: &str, policies: Vec<KubernetesPolicy>, pod_addresses: &PodAddresses) {
     let node = KubernetesNode { pods: pod_addresses.own_prefixes.clone(), addresses: Vec::new() };
-    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(pod_policy(policies, pod_addresses)));
+    world.tables.policy =
+        policy(rules).with_node(Some(node)).with_pod_policy(Some(pod_policy(policies, pod_addresses)));
     world.tables.revision += 1;
 }
 

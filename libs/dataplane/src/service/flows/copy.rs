@@ -228,7 +228,13 @@ impl NatTable {
         for change in changes.iter().map(NatChange::parse) {
             let SavedFlow { client, vip, backend, idle_ms, .. } = change.flow;
             if change.kind == AFFINITY {
-                self.memory(client.ip()).remember(client.ip(), vip, backend, now_ms.saturating_add(idle_ms), now_ms);
+                self.affinity_shard(client.ip()).set_affinity(
+                    client.ip(),
+                    vip,
+                    backend,
+                    now_ms.saturating_add(idle_ms),
+                    now_ms,
+                );
             } else if change.kind == FLOW && LegStep::of(&change.flow) > LegStep::FromClient {
                 postponed.insert(change.key(), change);
             } else {

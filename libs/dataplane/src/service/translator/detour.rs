@@ -1,4 +1,4 @@
-//! Flows that keep their destination and get another source. There are two reasons for that:
+//! *Detours*: flows that keep their destination and get another source. There are two reasons for that:
 //!
 //! - The client's kernel has chosen the port of a connection that reaches the same instance through a virtual address.
 //! - A container with several links calls one of its networks from its address in another.
@@ -15,7 +15,7 @@ use super::super::echoes::EchoKey;
 use super::super::flows::{NatFlow, NatKey, NatPhase};
 use super::super::opening::{self, FlowTime};
 use super::super::progress::note_client;
-use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_ends, opens};
+use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_rewrite, may_open_flow};
 use crate::reason::DropReason;
 
 /// The protocol and type of echo requests and replies (RFC 792, RFC 4443).
@@ -30,10 +30,10 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
-        if !opens(headers) && self.detours.load(Ordering::Relaxed) == 0 {
+        if !may_open_flow(headers) && self.detours.load(Ordering::Relaxed) == 0 {
             return ForwardOutcome::Direct;
         }
         let is_linked = || context.services.linked_with(headers.src).is_some();
@@ -53,15 +53,15 @@ impl NatTranslator {
             src: (headers.src, src_port).into(),
             dst: (headers.dst, dst_port).into(),
         };
-        let (now_ms, now) = self.both(now);
-        match self.detour_ends(context, headers, &key, now) {
-            Ok(Some(ends)) => self.change(headers, packet, &ends, sums, now_ms),
+        let (now_ms, now) = self.flow_time(now);
+        match self.detour_rewrite(context, headers, &key, now) {
+            Ok(Some(ends)) => self.apply_rewrite(headers, packet, &ends, checksum_state, now_ms),
             Ok(None) => ForwardOutcome::Direct,
             Err(reason) => ForwardOutcome::Dropped(reason),
         }
     }
 
-    fn detour_ends(
+    fn detour_rewrite(
         &self,
         context: NatContext<'_>,
         headers: &Headers,
@@ -73,11 +73,11 @@ impl NatTranslator {
         match shard.find(key, now.ms) {
             // The answers of a backend to a client are its own flow's.
             Some((_, flow)) if !flow.is_detour() || flow.client != key.src => return Ok(None),
-            Some((at, flow)) if flow.phase == NatPhase::Closing && opens(headers) => drop(shard.remove(at)),
+            Some((at, flow)) if flow.phase == NatPhase::Closing && may_open_flow(headers) => drop(shard.remove(at)),
             Some((_, flow)) => {
                 note_client(flow, headers);
                 flow.touch(now.ms);
-                return Ok(Some(forward_ends(flow)));
+                return Ok(Some(forward_rewrite(flow)));
             }
             None => {}
         }
@@ -89,16 +89,16 @@ impl NatTranslator {
         drop(shard);
 
         // A datagram may be the reply in a flow that a rule has let in.
-        let sibling = opens(headers)
+        let sibling = may_open_flow(headers)
             .then(|| context.sibling_towards(key.protocol, key.src, key.dst))
             .flatten()
             .filter(|_| !context.conntrack.is_live(key.protocol, key.src, key.dst, now.at));
-        let Some(shown) = sibling.or(is_taken.then(|| key.src.ip())) else { return Ok(None) };
+        let Some(snat_ip) = sibling.or(is_taken.then(|| key.src.ip())) else { return Ok(None) };
 
-        let mask = opening::free_port(&self.flows, context, key, key.dst, shown, now)?;
-        let mut flow = NatFlow::unlisted(key, key.dst, mask, now.at);
+        let mask = opening::free_port(&self.flows, context, key, key.dst, snat_ip, now)?;
+        let mut flow = NatFlow::without_frontend(key, key.dst, mask, now.at);
         flow.revision = context.services.revision;
-        let ends = forward_ends(&flow);
+        let ends = forward_rewrite(&flow);
         self.flows.shard(key.src).add(flow, now.ms).map_err(|_| DropReason::ServiceFlowsFull)?;
         self.detours.fetch_add(1, Ordering::Relaxed);
         Ok(Some(ends))
@@ -115,18 +115,18 @@ impl NatTranslator {
     ) -> ForwardOutcome {
         let sibling = context.sibling_towards(headers.protocol, (headers.src, 0).into(), (headers.dst, 0).into());
         let is_translated = match (headers.transport, sibling) {
-            _ if headers.is_later_fragment() => self.later_fragment(headers, packet, now_ms),
+            _ if headers.is_later_fragment() => self.rewrite_later_fragment(headers, packet, now_ms),
             (Transport::Icmp(icmp), Some(_)) if icmp.is_error => {
                 self.forward_error(headers, packet, now_ms) == ForwardOutcome::Translated
             }
-            (Transport::Icmp(IcmpHeader { kind, id: Some(id), .. }), Some(shown))
+            (Transport::Icmp(IcmpHeader { kind, id: Some(id), .. }), Some(snat_ip))
                 if ECHO_REQUESTS.contains(&(headers.protocol, kind)) =>
             {
-                let key = EchoKey { shown, server: headers.dst, id };
+                let key = EchoKey { snat_ip, server: headers.dst, id };
                 self.echoes.lock().insert(key, self.flows.secret_hash_of(key), headers.src, now_ms);
                 self.detours.fetch_add(1, Ordering::Relaxed);
-                let ends = AddressRewrite { src: Some(SocketAddr::new(shown, 0)), dst: None };
-                return self.change(headers, packet, &ends, ChecksumState::Complete, now_ms);
+                let ends = AddressRewrite { src: Some(SocketAddr::new(snat_ip, 0)), dst: None };
+                return self.apply_rewrite(headers, packet, &ends, ChecksumState::Complete, now_ms);
             }
             _ => false,
         };
@@ -150,10 +150,10 @@ impl NatTranslator {
         else {
             return BackwardOutcome::Direct;
         };
-        let key = EchoKey { shown: headers.dst, server: headers.src, id };
+        let key = EchoKey { snat_ip: headers.dst, server: headers.src, id };
         let client = self.echoes.lock().client_of(key, self.flows.secret_hash_of(key), now_ms);
         let Some(client) = client.filter(|client| own.contains(client)) else { return BackwardOutcome::Direct };
-        self.change(
+        self.apply_rewrite(
             headers,
             packet,
             &AddressRewrite { src: None, dst: Some(SocketAddr::new(client, 0)) },

@@ -29,7 +29,7 @@ use super::super::opening::{self, FlowTime};
 use super::super::progress::{note_backend, note_client};
 use super::super::table::Frontend;
 use super::super::tickets::{MeshLeg, MeshTicket};
-use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_ends, opens, quoted_ends};
+use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_rewrite, may_open_flow, quoted_ends};
 use crate::policy::{FlowTuple, RequestInspection};
 use crate::reason::DropReason;
 
@@ -45,8 +45,8 @@ impl NatTranslator {
 
     /// Ends the tickets of clients that have given up their addresses, and the proxy's connections for them.
     pub fn end_tickets_of(&self, clients: &[IpAddr]) {
-        for mut shard in (0..).map_while(|part| self.flows.nth(part)) {
-            shard.take_out(|flow| flow.is_leg() && clients.contains(&flow.owner()));
+        for mut shard in (0..).map_while(|part| self.flows.nth_shard(part)) {
+            shard.remove_matching(|flow| flow.is_leg() && clients.contains(&flow.owner()));
         }
     }
 
@@ -56,7 +56,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> ForwardOutcome {
         let is_from_proxy = context.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
@@ -64,10 +64,10 @@ impl NatTranslator {
             return ForwardOutcome::Dropped(DropReason::NoTicket);
         };
         match (MeshSide::of(headers.dst), tcp.src_port == PROXY_PORT) {
-            (Some(MeshSide::Client), false) => self.translate(context, headers, packet, sums, now),
-            (Some(MeshSide::Server), true) => {
-                self.inward_reply(headers, packet, sums, now).unwrap_or(ForwardOutcome::Refused(DropReason::NoTicket))
-            }
+            (Some(MeshSide::Client), false) => self.translate(context, headers, packet, checksum_state, now),
+            (Some(MeshSide::Server), true) => self
+                .inward_reply(headers, packet, checksum_state, now)
+                .unwrap_or(ForwardOutcome::Refused(DropReason::NoTicket)),
             _ => ForwardOutcome::Direct,
         }
     }
@@ -91,11 +91,11 @@ impl NatTranslator {
         }
         let bridged = mesh.bridged.iter().copied().find(|block| block.contains(instance.ip()));
         let source = context.sibling_towards(protocol::TCP, SocketAddr::new(client, 0), instance).unwrap_or(client);
-        let is_hidden = context.hides_from(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
+        let is_hidden = context.needs_snat(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
             || MeshSide::of(ticket.address) == Some(MeshSide::Server) && mesh.host_addresses.contains(&client);
         let shown = if is_hidden { context.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
         let mask = opening::free_port(&self.flows, context, key, instance, shown, now)?;
-        self.add_leg(context, NatFlow::unlisted(key, instance, mask, now.at), MeshLeg::FromProxy(client), now)
+        self.add_leg(context, NatFlow::without_frontend(key, instance, mask, now.at), MeshLeg::FromProxy(client), now)
     }
 
     /// Leads a new connection to a service to the proxy, if that is its path now.
@@ -124,7 +124,7 @@ impl NatTranslator {
             return None;
         }
         let opened = opening::admit(frontend, now).and_then(|_| {
-            let flow = self.leg_to(context, key, (proxy, &ticket), now)?.counted_with(frontend);
+            let flow = self.leg_to(context, key, (proxy, &ticket), now)?.with_frontend(frontend);
             self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now)
         });
         Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
@@ -159,7 +159,7 @@ impl NatTranslator {
         let switched = || {
             let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(MeshSide::Client, &key)?);
             ticket.note_admitted(context.tables.revision, now.ms);
-            let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
+            let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.with_frontend(frontend);
             flow.is_unsent = true;
             self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now).ok()
         };
@@ -177,7 +177,7 @@ impl NatTranslator {
         context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> BackwardOutcome {
         let has_flows = self.flows.tickets.has_servers();
@@ -185,7 +185,7 @@ impl NatTranslator {
         if !has_flows && side.is_none() && !context.tables.policy.has_request_rules() {
             return BackwardOutcome::Direct;
         }
-        let (now_ms, now) = self.both(now);
+        let (now_ms, now) = self.flow_time(now);
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.inward_error(headers, packet, now_ms);
         }
@@ -196,13 +196,13 @@ impl NatTranslator {
         let found = if has_flows { self.inward_flow(context, headers, &key, now_ms) } else { None };
         let ends = match found {
             Some(ends) => ends,
-            None if side.is_some() && opens(headers) => {
+            None if side.is_some() && may_open_flow(headers) => {
                 self.open_for_client(context, &key, now).map_err(BackwardOutcome::Refused)
             }
             None if side.is_some() => Err(BackwardOutcome::Refused(DropReason::NoTicket)),
             None => self.open_for_server(context, headers, &key, now),
         };
-        match ends.map(|ends| self.change(headers, packet, &ends, sums, now_ms)) {
+        match ends.map(|ends| self.apply_rewrite(headers, packet, &ends, checksum_state, now_ms)) {
             Ok(_) => BackwardOutcome::Translated,
             Err(back) => back,
         }
@@ -219,9 +219,9 @@ impl NatTranslator {
         let mut shard = self.flows.shard(key.src);
         let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
         let is_orphaned = matches!(flow.leg, MeshLeg::ToProxy(_)) && !has_proxy(context.services, flow);
-        if is_orphaned || opens(headers) && !is_own_syn(flow, headers) {
+        if is_orphaned || may_open_flow(headers) && !is_own_syn(flow, headers) {
             shard.remove(at);
-            return (!opens(headers)).then_some(Err(BackwardOutcome::Refused(DropReason::MeshDown)));
+            return (!may_open_flow(headers)).then_some(Err(BackwardOutcome::Refused(DropReason::MeshDown)));
         }
         if let Err(reason) = opening::recheck_inward(context, flow) {
             if !reason.is_denial() {
@@ -232,7 +232,7 @@ impl NatTranslator {
         }
         note_client(flow, headers);
         flow.touch(now_ms);
-        Some(Ok(forward_ends(flow)))
+        Some(Ok(forward_rewrite(flow)))
     }
 
     /// Leads a connection to the proxy if rules are about its requests. `Err` has the outcome for a packet that does not go there.
@@ -248,13 +248,13 @@ impl NatTranslator {
         let real = self.hidden_client(context, key, now.ms).map(|src| FlowTuple { src, ..tuple });
         let real = real.filter(|it| tables.inspection(it) >= tables.inspection(&tuple)).unwrap_or(tuple);
         let inspection = tables.inspection(&real);
-        let needs_proxy =
-            inspection != RequestInspection::None || opens(headers) && is_diverted_from_host(context, tuple.src);
+        let needs_proxy = inspection != RequestInspection::None
+            || may_open_flow(headers) && is_diverted_from_host(context, tuple.src);
         if !needs_proxy || !tables.is_own_container(tuple.dst) {
             return Err(BackwardOutcome::Direct);
         }
         let unchecked = |back| if inspection == RequestInspection::Enforced { back } else { BackwardOutcome::Direct };
-        if !opens(headers) {
+        if !may_open_flow(headers) {
             // Acknowledgements let a response finish that is under way.
             let has_no_data = headers.payload_len() == 0 && !headers.is_partial();
             let is_harmless = has_no_data
@@ -323,10 +323,10 @@ impl NatTranslator {
         &self,
         headers: &Headers,
         packet: &mut [u8],
-        sums: ChecksumState,
+        checksum_state: ChecksumState,
         now: Instant,
     ) -> Option<ForwardOutcome> {
-        let ((now_ms, now), tcp) = (self.both(now), headers.tcp()?);
+        let ((now_ms, now), tcp) = (self.flow_time(now), headers.tcp()?);
         let key = key_of(headers, (tcp.src_port, tcp.dst_port));
         let mut shard = self.flows.shard(key.dst);
         let (_, flow) = shard.find(&key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.backend == key.src)?;
@@ -339,7 +339,7 @@ impl NatTranslator {
         }
         let ends = AddressRewrite { src: Some(flow.vip), dst: Some(flow.client) };
         drop(shard);
-        Some(self.change(headers, packet, &ends, sums, now_ms))
+        Some(self.apply_rewrite(headers, packet, &ends, checksum_state, now_ms))
     }
 
     /// Passes an ICMP error about such a reply to the proxy, which has sent it in the instance's name.
@@ -367,7 +367,7 @@ impl NatTranslator {
         now: FlowTime,
     ) -> Result<NatFlow, DropReason> {
         let mask = opening::free_port(&self.flows, context, key, proxy, ticket.address, now)?;
-        Ok(NatFlow::unlisted(key, proxy, mask, now.at))
+        Ok(NatFlow::without_frontend(key, proxy, mask, now.at))
     }
 
     fn add_leg(
@@ -377,8 +377,8 @@ impl NatTranslator {
         leg: MeshLeg,
         now: FlowTime,
     ) -> Result<AddressRewrite, DropReason> {
-        (flow.leg, flow.revision, flow.asked) = (leg, context.services.revision, context.tables.revision);
-        let ends = forward_ends(&flow);
+        (flow.leg, flow.revision, flow.filter_revision) = (leg, context.services.revision, context.tables.revision);
+        let ends = forward_rewrite(&flow);
         self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
     }
 }

@@ -297,7 +297,7 @@ impl ExposureSurvey<'_> {
         }
         // The filter lets an announced network call the target of a published port directly.
         ports.extend(cluster.tables.policy.published_ports(to.address));
-        if let Some(pod) = cluster.tables.policy.gates().and_then(|pod_policy| pod_policy.pod(to.address)) {
+        if let Some(pod) = cluster.tables.policy.pod_policy().and_then(|pod_policy| pod_policy.pod(to.address)) {
             ports.extend(pod.ports.iter().map(|named| (named.protocol.number(), named.port)));
         }
         if let (FlowPartyKind::Host, Some(host)) = (to.role, to.host.map(|owner| &cluster.hosts[&owner])) {

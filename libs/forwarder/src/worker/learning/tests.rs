@@ -25,7 +25,7 @@ const PORT: u16 = 1053;
 
 fn enforcing(revision: u64, rules: &str) -> Snapshot {
     let mut snapshot = snapshot(revision, rules);
-    snapshot.tables.policy = snapshot.tables.policy.with_gates(Some(Arc::default()));
+    snapshot.tables.policy = snapshot.tables.policy.with_pod_policy(Some(Arc::default()));
     snapshot
 }
 

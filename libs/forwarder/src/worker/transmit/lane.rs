@@ -52,7 +52,7 @@ impl AesLane {
         now: Instant,
     ) -> Option<SealInputs> {
         let state = &mut *locked.state;
-        state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_wanted())?;
+        state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_requested())?;
         let mut path = state.send_path()?;
         path.destination.tos = ecn::encapsulate(tos);
         let (count, longest) = (outgoing.count() as u32, outgoing.longest().next_multiple_of(PADDING));

@@ -37,8 +37,8 @@ pub(super) fn published_chains(
     policy: &HostPolicy,
     callers: &PublishedPortCallers,
 ) {
-    let near = policy.near_senders();
-    let far = policy.far_senders();
+    let near = policy.local_target_rules();
+    let far = policy.remote_target_rules();
     if near.is_empty() && far.is_empty() {
         return;
     }
@@ -97,7 +97,7 @@ fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig
 
     line(text, 1, format_args!("chain {chain} {{"));
     text.push_str(&first);
-    if let Some(place) = senders.closing_rule {
+    if let Some(place) = senders.published_closed_rule {
         line(text, 2, format_args!("counter drop comment \"rule {}\"", place + 1));
     }
     line(text, 1, format_args!("}}"));

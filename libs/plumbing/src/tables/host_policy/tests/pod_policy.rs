@@ -98,9 +98,9 @@ proptest! {
         let (set, config) = (PolicySet { default, rules }, config(Path::new("/nowhere")));
         let pod_policy = Arc::new(pod_policy_of(policies, &APPS));
         let node = KubernetesNode { pods: config.own_prefixes.clone(), addresses: own_addresses() };
-        let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(pod_policy.clone()));
+        let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_pod_policy(Some(pod_policy.clone()));
         let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &ClusterNetworks::default());
-        let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&pod_policy, &own_addresses())));
+        let ruleset = Ruleset::read(&script(&config, &policy.with_pod_policy(&pod_policy, &own_addresses())));
         let mut seen = HashSet::new();
         for (pod, dst, protocol, port) in flows {
             let src = addresses_of(pod)[usize::from(dst.is_ipv6())];
@@ -125,7 +125,7 @@ proptest! {
         let pod_policy = pod_policy_of(policies, &APPS);
         let targets = flows.iter().map(|&(_, to, family, protocol, port)| ((protocol, addresses_of(to)[family], port), true));
         let published = PublishedPortTable::new(targets.collect(), Vec::new(), Vec::new());
-        let policy = HostPolicy::default().with_gates(&pod_policy, &[]).with_host_ports(&pod_policy, &published);
+        let policy = HostPolicy::default().with_pod_policy(&pod_policy, &[]).with_host_ports(&pod_policy, &published);
         for (from, to, family, protocol, dst_port) in flows {
             let gateway = ["10.42.1.3", "fd42:0:0:1::3"][family].parse().unwrap();
             for (crossing, src) in [(KernelPath::FromOverlay, gateway), (KernelPath::FromNeighbour, addresses_of(from)[family])] {
@@ -143,7 +143,7 @@ proptest! {
 
 fn with_pod_policy(pod_policy: &CompiledPodPolicy) -> HostPolicy {
     HostPolicy::of_node(&PolicySet::default(), &known(), &[], &ClusterNetworks::default())
-        .with_gates(pod_policy, &own_addresses())
+        .with_pod_policy(pod_policy, &own_addresses())
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A copy of the part of the flow table that one packet can see, for a trace: deciding with it changes nothing.
+//! A scratch copy of the part of the flow table that one packet can see, for a trace: deciding with it changes nothing.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -13,9 +13,9 @@ use super::key::FlowKey;
 use super::shard::ConntrackShard;
 
 impl Conntrack {
-    /// Copies the flow that a packet belongs to or quotes, and whether there is room for another.
-    pub(crate) fn shadow(&self, headers: &Headers, bytes: &[u8], now: Instant) -> Self {
-        let shares = self.shares.shadow();
+    /// Copies the flow that a packet belongs to or quotes, and whether there is space for another.
+    pub(crate) fn scratch_copy(&self, headers: &Headers, bytes: &[u8], now: Instant) -> Self {
+        let source_quotas = self.source_quotas.scratch_copy();
         let now = self.tick(now);
         let shard = match key_of(headers, bytes) {
             None => ConntrackShard::new(1),
@@ -24,11 +24,11 @@ impl Conntrack {
                 let mut real = self.shards[self.shard_of(hash)].lock();
                 let found = real.find(&key, hash).and_then(|(handle, _)| real.get(handle).map(|entry| entry.clone()));
                 let mut has_space = real.would_take_another(now);
-                // Either end may turn out to be the source of a new flow. If it has used up its share, an idle flow is
+                // Either end may turn out to be the source of a new flow. If it has used up its quota, an idle flow is
                 // evicted.
                 for source in [key.source(), key.reversed().source()] {
-                    if !self.shares.allows(source) && real.has_idle_from(source, now) {
-                        shares.remove(source);
+                    if !self.source_quotas.allows(source) && real.has_idle_from(source, now) {
+                        source_quotas.remove(source);
                         has_space = true;
                     }
                 }
@@ -36,23 +36,23 @@ impl Conntrack {
                 drop(real);
                 let mut shard = ConntrackShard::new(space + usize::from(found.is_some()));
                 if let Some(mut entry) = found {
-                    if let Some(slot) = self.slot_of(&entry) {
+                    if let Some(slot) = self.offload_slot(&entry) {
                         entry.load_windows(slot);
                     }
-                    shard.insert(entry, hash, now, &shares);
+                    shard.insert(entry, hash, now, &source_quotas);
                 }
                 shard
             }
         };
         Self {
             shards: Box::new([Mutex::new(shard)]),
-            shares,
+            source_quotas,
             secret: self.secret,
             start: self.start,
             pickup_until: AtomicU32::new(self.pickup_until.load(Ordering::Relaxed)),
             sweep: AtomicUsize::new(0),
             slots: None,
-            offer_after: u64::MAX,
+            offload_after_packets: u64::MAX,
         }
     }
 }

@@ -17,25 +17,25 @@ const GROWTH: u64 = 8;
 /// The usage of each source in the current interval.
 #[derive(Debug)]
 pub struct EvenShares {
-    ends: Option<Instant>,
+    interval_end: Option<Instant>,
     /// The cost of each source's packets, counted as in [`FairQueue`](super::FairQueue).
     usage: Box<[u64; SOURCES]>,
     /// A moving average of `usage`, because TCP streams come in bursts.
     average: Box<[u64; SOURCES]>,
     /// The mean usage per sender in the last interval.
-    even: u64,
+    mean_usage: u64,
     /// One source's current allowance: an even share, plus what light senders leave unused.
-    share: u64,
+    allowance: u64,
 }
 
 impl Default for EvenShares {
     fn default() -> Self {
         Self {
-            ends: None,
+            interval_end: None,
             usage: Box::new([0; SOURCES]),
             average: Box::new([0; SOURCES]),
-            even: u64::MAX,
-            share: u64::MAX,
+            mean_usage: u64::MAX,
+            allowance: u64::MAX,
         }
     }
 }
@@ -45,42 +45,44 @@ impl EvenShares {
     #[inline]
     #[must_use]
     pub fn is_used_up(&self, key: QueueKey, now: Instant) -> bool {
-        self.usage[usize::from(key.source)] > self.share && self.ends.is_some_and(|ends| now < ends)
+        self.usage[usize::from(key.source)] > self.allowance
+            && self.interval_end.is_some_and(|interval_end| now < interval_end)
     }
 
     /// Whether the source of a packet gets less than its share: others are to slow down first.
     #[inline]
     #[must_use]
     pub fn is_modest(&self, key: QueueKey) -> bool {
-        self.even != u64::MAX && self.average[usize::from(key.source)] < self.even
+        self.mean_usage != u64::MAX && self.average[usize::from(key.source)] < self.mean_usage
     }
 
     /// Counts a packet or super-packet of this size that passed.
     #[inline]
     pub fn pass(&mut self, key: QueueKey, bytes: usize, now: Instant) {
-        if self.ends.is_none_or(|ends| now >= ends) {
-            self.begin(now);
+        if self.interval_end.is_none_or(|interval_end| now >= interval_end) {
+            self.begin_interval(now);
         }
         self.usage[usize::from(key.source)] += u64::from(PER_PACKET) + bytes as u64;
     }
 
-    fn begin(&mut self, now: Instant) {
+    fn begin_interval(&mut self, now: Instant) {
         let (sources, all) =
             self.usage.iter().filter(|usage| **usage > 0).fold((0, 0), |(count, all), usage| (count + 1, all + usage));
         // There is no limit for a lone source, or for any source after a pause.
-        let is_recent = self.ends.is_some_and(|ends| now < ends + INTERVAL);
-        (self.even, self.share) = (u64::MAX, u64::MAX);
+        let is_recent = self.interval_end.is_some_and(|interval_end| now < interval_end + INTERVAL);
+        (self.mean_usage, self.allowance) = (u64::MAX, u64::MAX);
         if sources > 1 && is_recent {
-            self.even = all / sources;
-            let little = self.usage.iter().filter(|usage| **usage > 0 && **usage * GROWTH < self.even);
-            let (few, kept) = little.fold((0, 0), |(count, kept), usage| (count + 1, kept + usage * GROWTH));
+            self.mean_usage = all / sources;
+            let light_usage = self.usage.iter().filter(|usage| **usage > 0 && **usage * GROWTH < self.mean_usage);
+            let (light_count, reserved) =
+                light_usage.fold((0, 0), |(count, reserved), usage| (count + 1, reserved + usage * GROWTH));
             // At least one source is not that far below the mean.
-            self.share = (all - kept) / (sources - few).max(1);
+            self.allowance = (all - reserved) / (sources - light_count).max(1);
         }
         for (average, usage) in self.average.iter_mut().zip(self.usage.iter_mut()) {
             *average = (*average * 7 + std::mem::take(usage)) / 8;
         }
-        self.ends = Some(now + INTERVAL);
+        self.interval_end = Some(now + INTERVAL);
     }
 }
 
