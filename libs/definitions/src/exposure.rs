@@ -1,4 +1,5 @@
-//! Says who may use each rule of a site, by the keys that guard it. Sites and Kubernetes' Gateways share this.
+//! Describes for the exposure report who may use each rule of a site, from the keys that restrict access to it.
+//! Sites and Kubernetes' Gateways share this.
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
@@ -8,7 +9,7 @@ use overlay_routes::values::Range;
 use overlay_routes::{Rule, Site};
 use overlay_wire::service::visitor::VisitorEntry;
 
-/// Those who reach a proxy at its own address.
+/// The description of the clients that reach a proxy at its own address.
 const OVERLAY_CLIENTS: &str = "net:default and permitted devices";
 
 /// Where a site's name exists.
@@ -38,8 +39,8 @@ pub fn site_entry_points(name: &str, site: &Site, scope: NameScope) -> Vec<Entry
             None => entry_point.leads_to.extend(rule.redirect.as_ref().map(|_| "a redirect".to_owned())),
         }
 
-        add_addresses(&mut entry_point, &site.settings, rule, scope);
-        add_logins(&mut entry_point, &site.settings, rule);
+        add_address_restrictions(&mut entry_point, &site.settings, rule, scope);
+        add_login_requirements(&mut entry_point, &site.settings, rule);
         entry_point
     };
     site.rules.iter().map(entry_point).collect()
@@ -55,7 +56,7 @@ fn rule_name(site: &str, rule: &Rule) -> String {
     if has_only_prefix { format!("{site}{}", rule.prefix()) } else { format!("{site} ({})", describe(rule)) }
 }
 
-fn add_addresses(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule, scope: NameScope) {
+fn add_address_restrictions(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule, scope: NameScope) {
     let visitors = first_names(settings.visitors.iter().map(ToString::to_string));
     let lists_everybody = settings
         .visitors
@@ -79,7 +80,7 @@ fn add_addresses(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &R
         entry_point.decided_by.push("`sources`".to_owned());
         let sources = ranges(&rule.sources);
         entry_point.who = if !settings.is_hidden() { sources } else { format!("{} within {sources}", entry_point.who) };
-        if !has_everybody(&rule.sources) {
+        if !covers_all_addresses(&rule.sources) {
             entry_point.openness = Openness::Restricted;
         }
     }
@@ -89,28 +90,28 @@ fn add_addresses(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &R
     }
 }
 
-fn add_logins(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule) {
+fn add_login_requirements(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule) {
     let logins = [
         ("client_ca", "a certificate", settings.client_ca.is_some()),
         ("basic_auth", "a password", !rule.basic_auth.is_empty()),
         ("jwt", "a token", rule.jwt.is_some()),
         ("forward_auth", "a login", rule.forward_auth.is_some()),
     ];
-    let mut demands = Vec::new();
-    for (key, demand, _) in logins.into_iter().filter(|(_, _, is_set)| *is_set) {
+    let mut requirements = Vec::new();
+    for (key, requirement, _) in logins.into_iter().filter(|(_, _, is_set)| *is_set) {
         entry_point.decided_by.push(format!("`{key}`"));
-        demands.push(demand);
+        requirements.push(requirement);
     }
-    if demands.is_empty() {
+    if requirements.is_empty() {
         return;
     }
 
-    entry_point.who += &format!(" with {}", demands.join(" and "));
+    entry_point.who += &format!(" with {}", requirements.join(" and "));
     if rule.authenticates() && !rule.skip_login.is_empty() {
         entry_point.decided_by.push("`skip_login`".to_owned());
         entry_point.who += &format!("; {} without a login", ranges(&rule.skip_login));
     }
-    if settings.client_ca.is_some() || !has_everybody(&rule.skip_login) {
+    if settings.client_ca.is_some() || !covers_all_addresses(&rule.skip_login) {
         entry_point.openness = entry_point.openness.max(Openness::Authenticated);
     }
 }
@@ -119,6 +120,6 @@ fn ranges(ranges: &[Range]) -> String {
     first_names(ranges.iter().map(|range| range.0.to_string()))
 }
 
-fn has_everybody(ranges: &[Range]) -> bool {
+fn covers_all_addresses(ranges: &[Range]) -> bool {
     ranges.iter().any(|range| range.0.is_default_route())
 }

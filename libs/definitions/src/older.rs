@@ -5,10 +5,11 @@
 //! | Part | Serves |
 //! | --- | --- |
 //! | [`services`], [`edge`], [`sites`] | The records and state files of releases up to 0.3.0 |
-//! | `keys`, `placeholder` | Proxies of 0.3.0 and 0.4.0, which do not know later keys. `proposal/older_hosts.rs` holds changes to what these say. |
-//! | [`meaning`] | Definitions that were written under other defaults |
+//! | `keys`, `placeholder` | Proxies of 0.3.0 and 0.4.0, which do not know later keys. `proposal/older_hosts.rs` uses these. |
+//! | `timed` | Versions of releases up to 0.3.0, which are ordered by a timestamp alone |
+//! | [`meaning`] | Definitions that were written under older defaults, and must keep their meaning |
 //! | [`requests`], [`answers`] | Older programs on the control socket |
-//! | [`upgrade`] | The warnings for a host that leaves a release behind |
+//! | [`upgrade`] | The warnings for a host that is upgraded from an older release |
 
 pub mod answers;
 pub mod edge;
@@ -50,11 +51,11 @@ pub fn is_before_0_5(member: &MemberView) -> bool {
     member.lacks(FEATURE_TRIALS)
 }
 
-/// Says why a policy cannot be enforced everywhere, if it has a word that some members do not know.
+/// Says why a policy cannot be enforced everywhere, if it has a keyword that some members do not know.
 #[must_use]
 pub fn unenforceable(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
-    let needs = |has_word: fn(&FilterRule) -> bool, feature: u64, what: &str, release: &str| {
-        let place = policy.rules.iter().position(has_word)?;
+    let needs = |uses_keyword: fn(&FilterRule) -> bool, feature: u64, what: &str, release: &str| {
+        let place = policy.rules.iter().position(uses_keyword)?;
         let names = first_names(members.iter().filter(|member| member.lacks(feature)).map(|member| &member.name));
         (!names.is_empty())
             .then(|| format!("rule {} {what}, for which {names} would need release {release}", place + 1))
@@ -69,7 +70,7 @@ pub struct ExchangeContext<'a> {
     pub gossip: &'a mut Gossip,
     /// Its configuration.
     pub config: &'a Config,
-    /// The present.
+    /// The current time.
     pub now: Instant,
     /// The same in Unix milliseconds.
     pub unix_ms: u64,

@@ -107,9 +107,10 @@ impl Proposal {
         }
 
         let before = match running {
-            Some((entry, trial)) => {
-                trial.before.as_deref().map(|before| meaning::explicit(&self.current, entry, before, self.now_ms))
-            }
+            Some((entry, trial)) => trial
+                .before
+                .as_deref()
+                .map(|before| meaning::with_old_defaults(&self.current, entry, before, self.now_ms)),
             None => current_text,
         };
         let trial = self.trial_end_ms().map(|until_ms| EntryTrial { until_ms, before: before.map(Cow::into_owned) });

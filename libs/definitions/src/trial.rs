@@ -1,6 +1,6 @@
 //! Lists, describes and ends trials. A *trial* is a change made with `--confirm`, which is rolled back unless it is confirmed in time.
 //!
-//! Gossip keeps their time, and rolls them back by itself.
+//! Gossip tracks their deadlines, and rolls them back by itself. A trial that ends this way has *lapsed*.
 
 mod end_request;
 
@@ -56,7 +56,8 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns plain writes that end the trials in effect, for callers that know no [`DefinitionEdit::EndTrial`]. The daemon uses a [`EndTrialRequest`].
+/// Returns plain writes that end the trials in effect, for callers that know no [`DefinitionEdit::EndTrial`].
+/// The daemon uses an [`EndTrialRequest`].
 #[must_use]
 pub fn end_trials(
     definitions: &Definitions,
@@ -83,7 +84,10 @@ fn end_trial(
         policy::verdict_content(entry, verdict)?
     } else {
         let text = entry.text_at(if verdict == TrialVerdict::Confirm { now_ms } else { u64::MAX });
-        Content { text: text.map(|text| meaning::explicit(store, entry, text, now_ms).into_owned()), trial: None }
+        Content {
+            text: text.map(|text| meaning::with_old_defaults(store, entry, text, now_ms).into_owned()),
+            trial: None,
+        }
     };
     Some(DefinitionEdit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
 }
@@ -151,7 +155,7 @@ pub fn permanence_note(store: &Definitions, edits: &[DefinitionEdit], now_ms: u6
     (!names.is_empty()).then(|| format!("this ends the trial of {}: it is no longer rolled back", first_names(names)))
 }
 
-/// Judges a verdict that has found no running trial of these kinds.
+/// Checks a confirmation or rollback that has found no running trial of these kinds.
 ///
 /// `unchanged_at_ms` is the last time at which a command on this host asked for a trial, and had nothing to change. A script that then
 /// confirms has nothing to do, which it must be able to tell from being too late.

@@ -294,6 +294,6 @@ fn check_limits(entries: &[RawDefinition]) -> Result<(), ClusterFileError> {
         check(count, MAX_DEFINITIONS, &format!("tables {}", section.pattern()))?;
     }
 
-    let bytes = sites().map(|entry| entry.name.len() + secrets::least_bytes(&entry.table)).sum();
+    let bytes = sites().map(|entry| entry.name.len() + secrets::bytes_without_placeholders(&entry.table)).sum();
     check(bytes, MAX_SITE_BYTES, &format!("bytes of {SITES}"))
 }

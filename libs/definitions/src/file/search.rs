@@ -11,22 +11,22 @@ use crate::Definition;
 use overlay_routes::values::ValidationError;
 
 /// The bytes that a search may check, as a multiple of the definition's size.
-const EFFORT: usize = 128;
-const RULE: &str = "rule";
-const ONLY_RULE: &str = "rule 1";
+const BUDGET_FACTOR: usize = 128;
+const RULE_KEY: &str = "rule";
+const FIRST_RULE_PATH: &str = "rule 1";
 
 /// Returns the errors of a table whose check has failed with `first`.
 pub(super) fn all_errors(key: &DefinitionId, table: &TomlNode, first: ValidationError) -> Vec<ClusterFileError> {
-    let budget_bytes = EFFORT * table.json_bytes();
+    let budget_bytes = BUDGET_FACTOR * table.json_bytes();
     let mut search = ErrorSearch { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
 
     let has_rules = matches!(
         key.kind,
         DefinitionKind::SITE | DefinitionKind::DELEGATION | DefinitionKind::SERVICE_RULES | DefinitionKind::SETTINGS
     );
-    match table.get(RULE).and_then(TomlNode::as_list) {
+    match table.get(RULE_KEY).and_then(TomlNode::as_list) {
         // A fault of the list itself, such as its length, would be lost among the single rules.
-        Some(rules) if has_rules && first.key != RULE && !first.key.is_empty() => search.check_rules(rules),
+        Some(rules) if has_rules && first.key != RULE_KEY && !first.key.is_empty() => search.check_rules(rules),
         _ => _ = search.repair(),
     }
 
@@ -56,8 +56,8 @@ impl ErrorSearch<'_> {
             self.set_rule(TomlNode::new(first.line, json!({ "to": "any" })));
         }
         let is_valid = self.repair();
-        self.errors.retain(|error| !error.fault.key.starts_with(ONLY_RULE));
-        if !is_valid || self.table.get(RULE).is_none() {
+        self.errors.retain(|error| !error.fault.key.starts_with(FIRST_RULE_PATH));
+        if !is_valid || self.table.get(RULE_KEY).is_none() {
             return;
         }
 
@@ -72,7 +72,7 @@ impl ErrorSearch<'_> {
             self.repair();
 
             for error in &mut self.errors[known..] {
-                error.fault.key = error.fault.key.replacen(ONLY_RULE, &format!("rule {number}"), 1);
+                error.fault.key = error.fault.key.replacen(FIRST_RULE_PATH, &format!("rule {number}"), 1);
             }
         }
     }
@@ -84,7 +84,7 @@ impl ErrorSearch<'_> {
                 !matches!(value.content, TomlValue::Scalar(Value::Bool(false))) || !self.was_removed(&[], key)
             });
         }
-        self.table.insert(RULE, TomlNode { line: rule.line, content: TomlValue::List(vec![rule]) });
+        self.table.insert(RULE_KEY, TomlNode { line: rule.line, content: TomlValue::List(vec![rule]) });
     }
 
     /// Records and repairs faults for as long as it can. Returns whether the table has become valid.
@@ -108,7 +108,7 @@ impl ErrorSearch<'_> {
     /// Returns a fault's path and location. A value that a rule has inherited is blamed on the site.
     fn locate<'p>(&self, path: &'p str) -> (&'p str, FaultLocation<'p>) {
         let location = self.table.locate(path);
-        if matches!(&location.steps[..], [PathSegment::Key(key), PathSegment::Index(_)] if key == RULE) {
+        if matches!(&location.steps[..], [PathSegment::Key(key), PathSegment::Index(_)] if key == RULE_KEY) {
             let in_site = self.table.locate(location.missing);
             if !in_site.steps.is_empty() {
                 return (location.missing, in_site);
@@ -121,7 +121,7 @@ impl ErrorSearch<'_> {
         let steps = &location.steps;
         match location.missing {
             "" => self.removed.iter().any(|path| path.len() > steps.len() && path.starts_with(steps)),
-            "to" => ["to", "redirect", "respond", RULE]
+            "to" => ["to", "redirect", "respond", RULE_KEY]
                 .iter()
                 .any(|key| self.was_removed(steps, key) || self.was_removed(&[], key)),
             key => self.was_removed(steps, key),
@@ -147,7 +147,8 @@ impl ErrorSearch<'_> {
         // The next item of a list moves into the gap, and must not be taken for one that was repaired.
         self.removed.retain(|path| !path.starts_with(&location.steps));
         let is_removed = self.table.remove(&location.steps).is_some();
-        let has_lost_last_rule = self.table.get(RULE).and_then(TomlNode::as_list).is_some_and(<[TomlNode]>::is_empty);
+        let has_lost_last_rule =
+            self.table.get(RULE_KEY).and_then(TomlNode::as_list).is_some_and(<[TomlNode]>::is_empty);
         self.removed.push(location.steps);
         is_removed && !has_lost_last_rule
     }

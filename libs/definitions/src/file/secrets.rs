@@ -31,7 +31,7 @@ const URL_KEYS: [&str; 7] = [
     "rewrite.path",
 ];
 /// The keys by which a rule is recognised after others were added or removed.
-const RULE_IDENTITY: [&str; 6] = ["name", "path", "exact", "regex", "method", "to"];
+const RULE_IDENTITY_KEYS: [&str; 6] = ["name", "path", "exact", "regex", "method", "to"];
 /// The endings of words that mark the name of a credential, as in `x-api-key` or `accessToken`.
 const SECRET_WORDS: [&str; 19] = [
     "auth",
@@ -76,7 +76,8 @@ impl SecretSources<'_> {
             return Vec::new();
         }
 
-        let active = self.in_force.and_then(|all| all.get(key)).map(|known| values(key, known)).unwrap_or_default();
+        let active =
+            self.in_force.and_then(|all| all.get(key)).map(|known| secret_values(key, known)).unwrap_or_default();
         let mut errors = Vec::new();
 
         for (exported_as, slot) in slots {
@@ -113,8 +114,8 @@ impl SecretSources<'_> {
 /// Returns the variables of the secrets that two definitions both have, but with different values.
 #[must_use]
 pub fn changed_secrets(key: &DefinitionId, old: &Definition, new: &Definition) -> Vec<String> {
-    let old = values(key, old);
-    let mut new = values(key, new);
+    let old = secret_values(key, old);
+    let mut new = secret_values(key, new);
     new.retain(|variable, value| old.get(variable).is_some_and(|before| before != value));
     new.into_keys().collect()
 }
@@ -135,7 +136,7 @@ pub(super) fn hide(key: &DefinitionId, table: &mut KeyTable) -> Vec<String> {
 }
 
 /// Returns a table's size as compact JSON without its placeholders, which can be longer than their secrets.
-pub(super) fn least_bytes(table: &TomlNode) -> usize {
+pub(super) fn bytes_without_placeholders(table: &TomlNode) -> usize {
     let rules = table.get("rule").and_then(TomlNode::as_list).unwrap_or_default();
     let slots = rules.iter().chain([table]).flat_map(|part| slots(part, &[]));
     let placeholders = slots.filter(|slot| placeholder(&slot.value).is_some());
@@ -195,7 +196,7 @@ impl SecretSlot {
 }
 
 /// Returns the secrets of a definition by their variables.
-fn values(key: &DefinitionId, definition: &Definition) -> BTreeMap<String, String> {
+fn secret_values(key: &DefinitionId, definition: &Definition) -> BTreeMap<String, String> {
     let table = TomlNode::new(0, definition.keys().cloned().unwrap_or_default().into());
     let slots = secret_slots(key, &table).into_iter();
     slots.filter_map(|(variable, slot)| Some((variable, slot.value.as_str()?.to_owned()))).collect()
@@ -210,9 +211,9 @@ fn secret_slots(key: &DefinitionId, table: &TomlNode) -> Vec<(String, SecretSlot
 
     let mut by_place: BTreeMap<u32, Vec<SecretSlot>> = BTreeMap::new();
     for (steps, part) in parts {
-        let (secret, open): (Vec<SecretSlot>, Vec<SecretSlot>) =
+        let (secret, non_secret): (Vec<SecretSlot>, Vec<SecretSlot>) =
             slots(part, &steps).into_iter().partition(SecretSlot::holds_secret);
-        let rule = if steps.is_empty() { 0 } else { rule_identity(part, &open) };
+        let rule = if steps.is_empty() { 0 } else { rule_identity(part, &non_secret) };
         for slot in secret {
             let place = json!([key.kind.name(), key.name, rule, slot.path]);
             by_place.entry(checksum(&place)).or_default().push(slot);
@@ -234,10 +235,10 @@ fn secret_slots(key: &DefinitionId, table: &TomlNode) -> Vec<(String, SecretSlot
 }
 
 /// Returns a checksum of a rule's destination, and of its conditions that are not secret.
-fn rule_identity(rule: &TomlNode, open: &[SecretSlot]) -> u32 {
+fn rule_identity(rule: &TomlNode, non_secret: &[SecretSlot]) -> u32 {
     let mut identity: Vec<Value> =
-        RULE_IDENTITY.iter().map(|key| rule.get(key).map(TomlNode::to_json).into()).collect();
-    for slot in open.iter().filter(|slot| slot.path.starts_with("header.") || slot.path.starts_with("query.")) {
+        RULE_IDENTITY_KEYS.iter().map(|key| rule.get(key).map(TomlNode::to_json).into()).collect();
+    for slot in non_secret.iter().filter(|slot| slot.path.starts_with("header.") || slot.path.starts_with("query.")) {
         identity.push(json!([slot.path, slot.value.to_json()]));
     }
     checksum(&identity.into())

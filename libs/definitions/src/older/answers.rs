@@ -12,8 +12,8 @@ use super::keys::without_keys_of_0_5;
 pub fn adapt(response: &mut Response, release: Option<&str>) {
     if release.is_none_or(|release| release.starts_with("0.5.")) {
         match response {
-            Response::Policy(view) => downgrade_closing(&mut view.policy),
-            Response::PolicyTexts(texts) => downgrade_closing(&mut texts.local),
+            Response::Policy(view) => downgrade_published_closed(&mut view.policy),
+            Response::PolicyTexts(texts) => downgrade_published_closed(&mut texts.local),
             _ => {}
         }
     }
@@ -24,14 +24,14 @@ pub fn adapt(response: &mut Response, release: Option<&str>) {
     match response {
         Response::Policy(view) => downgrade_selectors(&mut view.policy),
         Response::PolicyTexts(texts) => downgrade_selectors(&mut texts.local),
-        Response::Site(site) => reduce(&mut site.text),
+        Response::Site(site) => downgrade_site_text(&mut site.text),
         Response::ProxyTables(Some(tables)) => {
-            tables.sites.iter_mut().flatten().for_each(|site| reduce(&mut site.text));
+            tables.sites.iter_mut().flatten().for_each(|site| downgrade_site_text(&mut site.text));
         }
         Response::MeshTables(tables) => {
             for service in &mut tables.services {
                 if let MeshRules::Site(site) = &mut service.rules {
-                    reduce(&mut site.text);
+                    downgrade_site_text(&mut site.text);
                 }
             }
         }
@@ -51,13 +51,13 @@ fn downgrade_selectors(policy: &mut PolicySet) {
 }
 
 /// Writes `published closed` as a rule about `host:published.closed`, in the same way.
-fn downgrade_closing(policy: &mut PolicySet) {
+fn downgrade_published_closed(policy: &mut PolicySet) {
     for rule in policy.rules.iter_mut().filter(|rule| rule.closes_published()) {
         rule.to = Selector::Host("published.closed".to_owned());
     }
 }
 
-fn reduce(text: &mut String) {
+fn downgrade_site_text(text: &mut String) {
     if let Some(reduced) = without_keys_of_0_5(text) {
         *text = reduced;
     }

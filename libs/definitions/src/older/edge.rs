@@ -10,14 +10,14 @@ use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
 
 use super::ExchangeContext;
-use super::timed::{import_of, is_update, plain_versions};
+use super::timed::{is_update, to_import, versions_for_older};
 use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
 #[must_use]
 pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &VersionAuthor) -> Vec<ImportedVersion> {
     let versions = legacy.all().into_iter();
-    versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
+    versions.map(|((purpose, name), version)| to_import(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
 
 /// Imports the updates in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be
@@ -36,7 +36,7 @@ pub fn import(
     for ((purpose, name), version) in versions {
         let key = edge_key(*purpose, name);
         if is_update(known, &key, version) {
-            imports.push(import_of(key, version, VersionAuthor { host: member.host, name: member.name.clone() }));
+            imports.push(to_import(key, version, VersionAuthor { host: member.host, name: member.name.clone() }));
         }
     }
 
@@ -50,7 +50,7 @@ pub fn import(
 /// Publishes the active definitions in the older formats, and returns the contents of the state file.
 pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> LegacyEdgeStore {
     let mut versions = BTreeMap::new();
-    for version in plain_versions(known, here.unix_ms) {
+    for version in versions_for_older(known, here.unix_ms) {
         let key = version.entry.key();
         let purpose = if key.kind == DefinitionKind::EGRESS { EdgePurpose::Egress } else { EdgePurpose::Public };
         versions.insert((purpose, key.name.clone()), version.timed.clone());

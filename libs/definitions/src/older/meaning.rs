@@ -24,11 +24,16 @@ const KINDS: [DefinitionKind; 3] = [DefinitionKind::SITE, DefinitionKind::DELEGA
 /// Returns the active text of a version, with all that it means written out.
 #[must_use]
 pub fn text_at<'a>(store: &Definitions, entry: &'a DefinitionEntry, now_ms: u64) -> Option<Cow<'a, str>> {
-    entry.text_at(now_ms).map(|text| explicit(store, entry, text, now_ms))
+    entry.text_at(now_ms).map(|text| with_old_defaults(store, entry, text, now_ms))
 }
 
 /// The same for one of a version's texts.
-pub(crate) fn explicit<'a>(store: &Definitions, entry: &DefinitionEntry, text: &'a str, now_ms: u64) -> Cow<'a, str> {
+pub(crate) fn with_old_defaults<'a>(
+    store: &Definitions,
+    entry: &DefinitionEntry,
+    text: &'a str,
+    now_ms: u64,
+) -> Cow<'a, str> {
     let key = entry.key();
     if !entry.version().is_imported() || !KINDS.contains(&key.kind) || has_later_key(key, text) {
         return text.into();
@@ -61,17 +66,17 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     let rewritten = KINDS.into_iter().flat_map(|kind| store.of_kind(kind));
     let rewritten = rewritten.filter(|entry| entry.version().imported_rank > 0 && !entry.version().is_imported());
 
-    let mut unsure = Vec::new();
+    let mut ambiguous = Vec::new();
     for entry in rewritten {
         let Some(Ok(mut table)) = entry.text_at(now_ms).map(site::table) else { continue };
         let any = ChangedDefaults { normalises: Some(true), returns_url: Some(true) };
         let missing = any.fill(store, entry.key().kind, &mut table, now_ms);
-        unsure.extend(missing.into_iter().map(|(name, _)| format!("`{name}` of {}", entry.key())));
+        ambiguous.extend(missing.into_iter().map(|(name, _)| format!("`{name}` of {}", entry.key())));
     }
 
-    (!unsure.is_empty()).then(|| Problem {
+    (!ambiguous.is_empty()).then(|| Problem {
         code: ProblemCode::OldDefault.into(),
-        what: format!("the upgrade to 0.4.0 may have changed {}", first_names(unsure)),
+        what: format!("the upgrade to 0.4.0 may have changed {}", first_names(ambiguous)),
         why: "0.3.0 had these on, and 0.4.0 turned them off; an application that guards paths by itself may now serve `//private`"
             .to_owned(),
         next: "set each to true or false, as in `overlayctl site set NAME --set normalise_paths=true`".to_owned(),
@@ -105,7 +110,7 @@ impl ChangedDefaults {
         if let Some(value) = self.normalises
             && sees_requests
             && !table.contains_key(NORMALISE_PATHS)
-            && !proxies_have_chosen(store, kind, now_ms)
+            && !all_proxies_set_normalise_paths(store, kind, now_ms)
         {
             table.insert(NORMALISE_PATHS.to_owned(), value.into());
             filled.push((NORMALISE_PATHS, value));
@@ -126,7 +131,7 @@ impl ChangedDefaults {
 }
 
 /// Whether an administrator has set `normalise_paths` on all proxies that serve a kind.
-fn proxies_have_chosen(store: &Definitions, kind: DefinitionKind, now_ms: u64) -> bool {
+fn all_proxies_set_normalise_paths(store: &Definitions, kind: DefinitionKind, now_ms: u64) -> bool {
     let proxies =
         store.of_kind(if kind == DefinitionKind::SERVICE_RULES { DefinitionKind::MESH } else { DefinitionKind::PROXY });
     let mut texts = proxies.filter_map(|entry| entry.text_at(now_ms)).peekable();

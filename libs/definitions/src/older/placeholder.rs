@@ -1,7 +1,8 @@
 //! Placeholders for the definitions that a host or a proxy of 0.3.0 cannot read.
 //!
-//! That release keeps the previous version of such a definition, which may lack a guard. So it gets a placeholder in its own keys. That of
-//! a site is [closed](overlay_routes::closed).
+//! That release keeps the previous version of such a definition, which may lack an access restriction. So it gets a *placeholder*:
+//! a substitute that uses only keys it knows, and carries the original along if that fits. The placeholder of
+//! a site is [closed](overlay_routes::closed): it refuses all requests.
 
 mod known_keys;
 

@@ -13,7 +13,7 @@ use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::ServiceDefinition;
 
 use super::ExchangeContext;
-use super::timed::{import_of, is_update, plain_versions};
+use super::timed::{is_update, to_import, versions_for_older};
 use crate::stored::{ParsedDefinitions, ParsedVersion, configured_text, is_configured};
 
 /// Service definitions in the older formats.
@@ -27,7 +27,7 @@ pub struct PlainServices {
 
 impl PlainServices {
     /// Takes over the selected versions of another set.
-    fn adopt(&mut self, other: &Self, is_selected: impl Fn(&str, &TimedDefinition) -> bool) {
+    fn copy_selected(&mut self, other: &Self, is_selected: impl Fn(&str, &TimedDefinition) -> bool) {
         for (name, version) in other.definitions.iter().filter(|(name, version)| is_selected(name, version)) {
             self.definitions.insert(name.clone(), version.clone());
             self.copies.remove(name);
@@ -36,7 +36,7 @@ impl PlainServices {
     }
 }
 
-/// The services that this host has published for older members.
+/// The mirror of the services: the copy that this host has published in the older format, for older members.
 #[derive(Debug, Default)]
 pub struct ServiceMirror {
     /// `None` before the first publication.
@@ -55,19 +55,19 @@ impl ServiceMirror {
     /// Imports the updates from older members and from this host's state file.
     pub fn import(
         &self,
-        here: &mut ExchangeContext<'_>,
+        context: &mut ExchangeContext<'_>,
         known: &ParsedDefinitions<ServiceDefinition>,
         saved: &PlainServices,
         members: &[MemberView],
     ) {
-        let own = VersionAuthor { host: here.gossip.host_id(), name: here.config.node.name.clone() };
-        let mut originals = configured_imports(here, known, saved, &own);
+        let own = VersionAuthor { host: context.gossip.host_id(), name: context.config.node.name.clone() };
+        let mut originals = configured_imports(context, known, saved, &own);
         let mut copies = Vec::new();
 
-        let records = here.gossip.services();
+        let records = context.gossip.services();
         for member in members {
             let Some(records) = records.get(&member.host) else { continue };
-            let is_older = here.gossip.is_older_author(member.host);
+            let is_older = context.gossip.is_older_author(member.host);
             // After a take-over from an older release, the records of newer members are all that this host has of their services.
             if !is_older && self.mirror.is_some() {
                 continue;
@@ -75,7 +75,7 @@ impl ServiceMirror {
 
             let author = VersionAuthor { host: member.host, name: member.name.clone() };
             for import in updates(known, &records.definitions, &author) {
-                if is_older || here.gossip.definitions().current(&import.key).is_none() {
+                if is_older || context.gossip.definitions().current(&import.key).is_none() {
                     let list = if records.copies.contains(&import.key.name) { &mut copies } else { &mut originals };
                     list.push(import);
                 }
@@ -86,7 +86,7 @@ impl ServiceMirror {
             if !saved.copies.contains(&import.key.name) {
                 originals.push(import);
             } else if import.content.text.is_none()
-                || here.has_heard_members
+                || context.has_heard_members
                 || known.versions.contains_key(&import.key)
             {
                 copies.push(import);
@@ -95,52 +95,54 @@ impl ServiceMirror {
 
         // A copy does not name its author, so the original gets the first chance.
         if !originals.is_empty() || !copies.is_empty() {
-            here.gossip.import_definitions(originals.into_iter().chain(copies), here.unix_ms, here.now);
+            context.gossip.import_definitions(originals.into_iter().chain(copies), context.unix_ms, context.now);
         }
     }
 
     /// Publishes the active definitions in the older formats. Returns the contents of the state file, if those have changed.
     pub fn export(
         &mut self,
-        here: &mut ExchangeContext<'_>,
+        context: &mut ExchangeContext<'_>,
         known: &ParsedDefinitions<ServiceDefinition>,
         saved: &PlainServices,
         place: HostZone,
     ) -> Option<PlainServices> {
-        let own = here.gossip.host_id();
+        let own = context.gossip.host_id();
         let mut all = PlainServices::default();
         let mut changed_file = None;
 
-        if here.gossip.may_define_services(own) {
-            for version in plain_versions(known, here.unix_ms).into_iter().chain(contested_versions(here, known)) {
+        if context.gossip.may_define_services(own) {
+            for version in
+                versions_for_older(known, context.unix_ms).into_iter().chain(contested_versions(context, known))
+            {
                 let name = &version.entry.key().name;
                 all.definitions.insert(name.clone(), version.timed.clone());
                 if version.entry.version().author.host != own {
                     all.copies.insert(name.clone());
                 }
             }
-            all.adopt(saved, |name, version| awaits_import(here, name, version));
+            all.copy_selected(saved, |name, version| awaits_import(context, name, version));
 
             let mut file = all.clone();
-            file.adopt(saved, |name, _| here.config.services.definitions.contains_key(name));
+            file.copy_selected(saved, |name, _| context.config.services.definitions.contains_key(name));
             changed_file = (file != *saved).then_some(file);
         }
 
-        self.publish(here, &all, place);
+        self.publish(context, &all, place);
         changed_file
     }
 
-    fn publish(&mut self, here: &mut ExchangeContext<'_>, all: &PlainServices, place: HostZone) {
-        let mirror = here.gossip.mirror();
+    fn publish(&mut self, context: &mut ExchangeContext<'_>, all: &PlainServices, place: HostZone) {
+        let mirror = context.gossip.mirror();
         let mut published = PlainServices::default();
-        published.adopt(all, |name, _| match mirror {
+        published.copy_selected(all, |name, _| match mirror {
             // A member that goes back to an older release has no services in its file, and needs these records at once.
             MirrorScope::Nothing | MirrorScope::Own => !all.copies.contains(name),
             MirrorScope::All => true,
         });
 
         if self.mirror.is_none() || published != self.published || place != self.place {
-            here.gossip.publish_definitions(&place, &published.definitions, &published.copies, here.now);
+            context.gossip.publish_definitions(&place, &published.definitions, &published.copies, context.now);
         }
         *self = Self { mirror: Some(mirror), place, published };
     }
@@ -148,21 +150,21 @@ impl ServiceMirror {
 
 /// Returns the saved versions that do not merely repeat the store: those of the configuration, and those not imported yet.
 #[must_use]
-pub fn own_versions(here: &ExchangeContext<'_>, saved: &PlainServices) -> PlainServices {
-    let configured = &here.config.services.definitions;
+pub fn own_versions(context: &ExchangeContext<'_>, saved: &PlainServices) -> PlainServices {
+    let configured = &context.config.services.definitions;
     let mut own = PlainServices::default();
-    own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(here, name, version));
+    own.copy_selected(saved, |name, version| configured.contains_key(name) || awaits_import(context, name, version));
     own
 }
 
 /// Returns the versions of the services that older authors still define. Their removals must not expire until those hosts go.
 fn contested_versions<'a>(
-    here: &mut ExchangeContext<'_>,
+    context: &mut ExchangeContext<'_>,
     known: &'a ParsedDefinitions<ServiceDefinition>,
 ) -> Vec<&'a ParsedVersion<ServiceDefinition>> {
     let mut versions = Vec::new();
-    for (host, records) in here.gossip.services() {
-        if here.gossip.is_older_author(host) {
+    for (host, records) in context.gossip.services() {
+        if context.gossip.is_older_author(host) {
             let defined = records.definitions.iter().filter(|(_, version)| version.definition.is_some());
             versions.extend(
                 defined.filter_map(|(name, _)| known.versions.get(&DefinitionId::new(DefinitionKind::SERVICE, name))),
@@ -172,15 +174,15 @@ fn contested_versions<'a>(
     versions
 }
 
-fn awaits_import(here: &ExchangeContext<'_>, name: &str, version: &TimedDefinition) -> bool {
-    match here
+fn awaits_import(context: &ExchangeContext<'_>, name: &str, version: &TimedDefinition) -> bool {
+    match context
         .gossip
         .definitions()
         .register(&DefinitionId::new(DefinitionKind::SERVICE, name))
         .map(VersionRegister::newest)
     {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
-        None => !version.is_expired(here.unix_ms),
+        None => !version.is_expired(context.unix_ms),
     }
 }
 
@@ -191,24 +193,24 @@ fn updates(
 ) -> Vec<ImportedVersion> {
     let keyed = versions.iter().map(|(name, version)| (DefinitionId::new(DefinitionKind::SERVICE, name), version));
     let updates = keyed.filter(|(key, version)| is_update(known, key, version));
-    updates.map(|(key, version)| import_of(key, version, author.clone())).collect()
+    updates.map(|(key, version)| to_import(key, version, author.clone())).collect()
 }
 
 /// Returns the services of the configuration that the store lacks, or has not marked as such.
 fn configured_imports(
-    here: &ExchangeContext<'_>,
+    context: &ExchangeContext<'_>,
     known: &ParsedDefinitions<ServiceDefinition>,
     saved: &PlainServices,
     own: &VersionAuthor,
 ) -> Vec<ImportedVersion> {
     let mut imports = Vec::new();
-    for name in here.config.services.definitions.keys() {
+    for name in context.config.services.definitions.keys() {
         let Some(version) = saved.definitions.get(name) else { continue };
         let key = DefinitionId::new(DefinitionKind::SERVICE, name);
-        let is_marked = here.gossip.definitions().text(&key, here.unix_ms).is_some_and(is_configured);
+        let is_marked = context.gossip.definitions().text(&key, context.unix_ms).is_some_and(is_configured);
 
         if !is_marked || is_update(known, &key, version) {
-            let mut import = import_of(key, version, own.clone());
+            let mut import = to_import(key, version, own.clone());
             import.content.text = version.definition.as_ref().map(configured_text);
             imports.push(import);
         }

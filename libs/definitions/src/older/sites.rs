@@ -110,7 +110,7 @@ pub fn mirrored(store: &Definitions, mirror: MirrorScope, own: HostId, now_ms: u
 /// Returns the definitions, and as many of the latest removals as an older release has room for.
 #[must_use]
 pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> {
-    let entries = crate::http_entries(store).filter(|entry| !is_forgotten(entry, now_ms));
+    let entries = crate::http_entries(store).filter(|entry| !is_expired_removal(entry, now_ms));
     let mut entries: Vec<_> = entries.filter_map(|entry| Some((entry.key().kind.subject()?, entry))).collect();
     // An older release could not open a file with a subject that it lacks.
     entries.retain(|(subject, _)| *subject != SitesEntryKind::Settings);
@@ -198,7 +198,7 @@ fn is_removed(entry: &DefinitionEntry, now_ms: u64) -> bool {
     entry.text_at(now_ms).is_none() && entry.trial_at(now_ms).is_none()
 }
 
-fn is_forgotten(entry: &DefinitionEntry, now_ms: u64) -> bool {
+fn is_expired_removal(entry: &DefinitionEntry, now_ms: u64) -> bool {
     let removal: TimedVersion<Content> = TimedVersion { at_ms: entry.version().rank, definition: None };
     is_removed(entry, now_ms) && removal.is_expired(now_ms)
 }

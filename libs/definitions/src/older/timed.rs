@@ -24,7 +24,7 @@ pub(super) fn is_update<T: StoredText>(
     }
 }
 
-pub(super) fn import_of<T: StoredText>(
+pub(super) fn to_import<T: StoredText>(
     key: DefinitionId,
     version: &TimedVersion<T>,
     author: VersionAuthor,
@@ -34,7 +34,7 @@ pub(super) fn import_of<T: StoredText>(
 }
 
 /// Returns the versions for the older formats: all definitions, and the newest removals.
-pub(super) fn plain_versions<T>(known: &ParsedDefinitions<T>, now_ms: u64) -> Vec<&ParsedVersion<T>> {
+pub(super) fn versions_for_older<T>(known: &ParsedDefinitions<T>, now_ms: u64) -> Vec<&ParsedVersion<T>> {
     let (mut versions, mut removals): (Vec<_>, Vec<_>) =
         known.versions.values().partition(|version| version.timed.definition.is_some());
 

@@ -1,4 +1,5 @@
-//! Keeps changes from closing a site on a host that does not know one of its keys.
+//! Checks proposed changes against the members' releases. An older host refuses all requests for a site with a key that it does not
+//! know, so such a change is refused, or the key is left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! Confirmations and rollbacks: their edits, and whether the caller has got what it asked for.
+//! Confirms or rolls back trials (changes that are undone unless confirmed): the edits to store, and the answer for the caller.
 //!
-//! A pipeline goes by the exit code. So a confirmation fails whenever the caller's change is not active afterwards, whatever else it
+//! A CI job relies on the exit code. So a confirmation fails whenever the caller's change is not active afterwards, whatever else it
 //! has kept.
 
 use std::collections::BTreeSet;
@@ -16,9 +16,9 @@ use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 use super::{check_idle, end_trial};
 
 /// The time after its end for which a confirmation without an id still answers for a trial.
-const MEMORY_MS: u64 = 24 * 3600 * 1000;
+const REMEMBER_TRIAL_MS: u64 = 24 * 3600 * 1000;
 const UNCHANGED: &str = "nothing was changed";
-const NOTHING_TRIED: &str = "nothing is on trial, because the last change was active already";
+const NOTHING_ON_TRIAL: &str = "nothing is on trial, because the last change was active already";
 
 /// A request to end trials.
 #[derive(Debug, Clone, Copy)]
@@ -92,8 +92,12 @@ impl OwnTrials {
         });
     }
 
-    fn awaited(&self, now_ms: u64) -> Vec<TrialId> {
-        self.begun.iter().filter(|(_, end_ms)| now_ms < end_ms.saturating_add(MEMORY_MS)).map(|(id, _)| *id).collect()
+    fn awaiting_confirmation(&self, now_ms: u64) -> Vec<TrialId> {
+        self.begun
+            .iter()
+            .filter(|(_, end_ms)| now_ms < end_ms.saturating_add(REMEMBER_TRIAL_MS))
+            .map(|(id, _)| *id)
+            .collect()
     }
 }
 
@@ -109,12 +113,12 @@ impl EndTrialRequest<'_> {
             return Ok(EndTrialOutcome::Idle(reason));
         }
 
-        let awaited = match self.verdict {
-            TrialVerdict::Confirm => self.id.map_or_else(|| own.awaited(now_ms), |id| vec![id]),
+        let awaiting_confirmation = match self.verdict {
+            TrialVerdict::Confirm => self.id.map_or_else(|| own.awaiting_confirmation(now_ms), |id| vec![id]),
             TrialVerdict::Rollback => Vec::new(),
         };
         let edits = self.edits(store, now_ms);
-        let failure = awaited.iter().find_map(|id| self.failure(store, *id, &edits, now_ms));
+        let failure = awaiting_confirmation.iter().find_map(|id| self.failure(store, *id, &edits, now_ms));
         if !edits.is_empty() {
             return Ok(EndTrialOutcome::End { edits, failure });
         }
@@ -123,11 +127,13 @@ impl EndTrialRequest<'_> {
             return Err(failure);
         }
         // Another pipeline's confirmation without an id has kept this one's trial too.
-        if let Some(id) = awaited.iter().find(|id| stage(store, **id, self.kinds, now_ms) == Some(TrialStage::Kept)) {
-            return Ok(EndTrialOutcome::Idle(already_kept(*id)));
+        if let Some(id) =
+            awaiting_confirmation.iter().find(|id| stage(store, **id, self.kinds, now_ms) == Some(TrialStage::Kept))
+        {
+            return Ok(EndTrialOutcome::Idle(already_confirmed_message(*id)));
         }
         check_idle(store, self.kinds, own.unchanged_at_ms, now_ms)?;
-        Ok(EndTrialOutcome::Idle(NOTHING_TRIED.to_owned()))
+        Ok(EndTrialOutcome::Idle(NOTHING_ON_TRIAL.to_owned()))
     }
 
     /// Returns the first end among the trials that it concerns.
@@ -169,20 +175,23 @@ impl EndTrialRequest<'_> {
     /// Returns the reason why there is nothing to do about the named trial, if that is so.
     fn check_named(&self, store: &Definitions, id: TrialId, now_ms: u64) -> Result<Option<String>, ApiError> {
         if id == TrialId::NONE {
-            return Ok(Some(NOTHING_TRIED.to_owned()));
+            return Ok(Some(NOTHING_ON_TRIAL.to_owned()));
         }
 
         let is_running = self.deadline_ms(store, now_ms).is_some();
         match (stage(store, id, self.kinds, now_ms), self.verdict) {
-            (Some(TrialStage::TakenBack), TrialVerdict::Confirm) => Err(too_late(store, id, now_ms)),
+            (Some(TrialStage::TakenBack), TrialVerdict::Confirm) => Err(too_late_error(store, id, now_ms)),
             _ if is_running => Ok(None),
             (Some(TrialStage::TakenBack), TrialVerdict::Rollback) => {
                 Ok(Some(format!("trial {id} was rolled back already")))
             }
-            (Some(TrialStage::Kept), TrialVerdict::Confirm) => Ok(Some(already_kept(id))),
-            (Some(TrialStage::Kept), TrialVerdict::Rollback) => {
-                Err(ApiError::new(Code::Conflict, "it is too late", already_kept(id), "apply the previous file"))
-            }
+            (Some(TrialStage::Kept), TrialVerdict::Confirm) => Ok(Some(already_confirmed_message(id))),
+            (Some(TrialStage::Kept), TrialVerdict::Rollback) => Err(ApiError::new(
+                Code::Conflict,
+                "it is too late",
+                already_confirmed_message(id),
+                "apply the previous file",
+            )),
             _ => {
                 let why = format!("this host knows no trial {id}; it may have ended long ago, or not have arrived yet");
                 Err(ApiError::new(
@@ -198,7 +207,7 @@ impl EndTrialRequest<'_> {
     /// Returns the error for a trial that a confirmation cannot apply.
     fn failure(&self, store: &Definitions, id: TrialId, edits: &[DefinitionEdit], now_ms: u64) -> Option<ApiError> {
         if stage(store, id, self.kinds, now_ms) == Some(TrialStage::TakenBack) {
-            return Some(too_late(store, id, now_ms));
+            return Some(too_late_error(store, id, now_ms));
         }
 
         let own = Self { id: Some(id), ..*self };
@@ -248,11 +257,11 @@ fn loses_to_other_edit(tried: &DefinitionEntry, edits: &[DefinitionEdit]) -> boo
     })
 }
 
-fn already_kept(id: TrialId) -> String {
+fn already_confirmed_message(id: TrialId) -> String {
     format!("trial {id} was confirmed already, or a permanent change has replaced it")
 }
 
-fn too_late(store: &Definitions, id: TrialId, now_ms: u64) -> ApiError {
+fn too_late_error(store: &Definitions, id: TrialId, now_ms: u64) -> ApiError {
     let gone = store.registers().filter(|register| stage_in(register, id, now_ms) == Some(TrialStage::TakenBack));
     let names = first_names(gone.map(|register| register.current().key().to_string()));
 
