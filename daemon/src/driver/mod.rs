@@ -180,7 +180,7 @@ impl Driver {
         let outputs = self.director.recompute(&mut self.gossip, &self.parts, now);
         self.publish_definitions(now.instant);
         self.apply(outputs, now.instant);
-        self.director.end_turn(now.instant, now.instant.elapsed());
+        self.director.end_iteration(now.instant, now.instant.elapsed());
         self.transmit();
     }
 
@@ -213,7 +213,7 @@ impl Driver {
             }
             relays::request_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
-        while let Some(task) = self.director.poll_chore(now) {
+        while let Some(task) = self.director.poll_timed_task(now) {
             match task {
                 TimedTask::Probe => {
                     // First, so that the new echoes do not count as under way.

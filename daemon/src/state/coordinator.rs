@@ -50,7 +50,7 @@ impl SharedCoordinator {
     /// Runs one iteration, and returns its actions. Only the coordinator's task calls this.
     pub(crate) fn run_iteration(&self, host: &HostState, now: ClockReading) -> Vec<CoordinatorAction> {
         let mut coordinator = self.coordinator.lock();
-        coordinator.handle_turn(host, now);
+        coordinator.run_due_work(host, now);
         std::iter::from_fn(|| coordinator.poll_action()).collect()
     }
 

@@ -4,7 +4,7 @@
 //! elsewhere. Sites and the mesh have separate rounds, so a long plan for one never holds up the other.
 //!
 //! Most `handle_*` methods only take note. After any of them, and when [`Coordinator::poll_timeout`] has passed, the driver
-//! calls [`Coordinator::handle_turn`] and then drains [`Coordinator::poll_action`].
+//! calls [`Coordinator::run_due_work`] and then drains [`Coordinator::poll_action`].
 
 mod mesh;
 mod mesh_problems;
@@ -149,7 +149,7 @@ impl Coordinator {
     }
 
     /// Does all work that is due, up to the next jobs.
-    pub fn handle_turn(&mut self, host: &HostState, now: ClockReading) {
+    pub fn run_due_work(&mut self, host: &HostState, now: ClockReading) {
         let mut context = RoundContext { host, now, actions: &mut self.actions };
 
         self.site_rounds.advance(&mut self.sites, &mut context);

@@ -75,7 +75,8 @@ impl DirectorParts {
     fn run(&mut self, step: DirectorStep, context: &mut StepContext<'_>) {
         let Self { kubernetes, services, zone, pod_policy, routes, edge, installer, policy, extended, networks: _ } =
             self;
-        let mut active_policy = || extended.of(policy.active(context.host_info), &context.inputs.proxies.rules);
+        let mut active_policy =
+            || extended.with_proxy_rules(policy.active(context.host_info), &context.inputs.proxies.rules);
         match step {
             DirectorStep::Labels => {
                 context.gossip.await_labels(&context.inputs.labels.awaited);
@@ -234,7 +235,7 @@ impl Director {
                 return scheduler.mark_if(parts.services.lost.insert(host), DirectorStep::Catalogue);
             }
             DirectorInput::RoundTrip(host, took) => {
-                return scheduler.mark_if(parts.services.measure(host, took), DirectorStep::Catalogue);
+                return scheduler.mark_if(parts.services.record_round_trip(host, took), DirectorStep::Catalogue);
             }
             DirectorInput::DataPathFound(host) => {
                 return scheduler.mark_if(parts.services.lost.remove(&host), DirectorStep::Catalogue);
@@ -264,7 +265,7 @@ impl Director {
         self.parts.policy.publish(request, gossip, now)
     }
 
-    /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
+    /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_iteration`] once the result is applied.
     pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn DirectorHost, now: ClockReading) -> DirectorOutputs {
         let Self { host_info, inputs, scheduler, out, parts } = self;
         gossip.set_wall_clock(now.unix_ms, now.instant);
@@ -285,7 +286,7 @@ impl Director {
     }
 
     /// Charges an iteration to the budget, if members caused it.
-    pub fn end_turn(&mut self, began: Instant, took: Duration) {
+    pub fn end_iteration(&mut self, began: Instant, took: Duration) {
         self.scheduler.end_iteration(began, took);
     }
 
@@ -296,7 +297,7 @@ impl Director {
     }
 
     /// The next timed task that is due.
-    pub fn poll_chore(&mut self, now: Instant) -> Option<TimedTask> {
+    pub fn poll_timed_task(&mut self, now: Instant) -> Option<TimedTask> {
         self.scheduler.poll_task(now)
     }
 

@@ -63,9 +63,42 @@ pub(crate) mod sites {
     };
 }
 
+impl crate::coordinator::Coordinator {
+    #[doc(hidden)]
+    pub fn handle_turn(&mut self, host: &crate::coordinator::HostState, now: crate::ClockReading) {
+        self.run_due_work(host, now);
+    }
+}
+
+impl crate::Director {
+    #[doc(hidden)]
+    pub fn end_turn(&mut self, began: std::time::Instant, took: std::time::Duration) {
+        self.end_iteration(began, took);
+    }
+}
+
+impl crate::Director {
+    #[doc(hidden)]
+    pub fn poll_chore(&mut self, now: std::time::Instant) -> Option<crate::TimedTask> {
+        self.poll_timed_task(now)
+    }
+}
+
 impl crate::mesh::PairMetrics {
     #[doc(hidden)]
     pub fn figures(&self) -> impl Iterator<Item = overlay_control::api::SiteStats> {
         self.stats()
+    }
+}
+
+impl crate::sites::SiteInputs {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn surroundings<'a>(
+        &'a self,
+        gossip_inputs: &'a crate::sites::GossipInputs,
+        now_ms: u64,
+    ) -> crate::sites::SiteContext<'a> {
+        Self::site_context(gossip_inputs, now_ms)
     }
 }

@@ -1,4 +1,4 @@
-//! Updates the memory of the names in rules from what the members announce.
+//! Updates the [`NameMemory`] (the hosts and prefixes that names in rules last resolved to) from what the members announce.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use overlay_wire::{HostId, Prefix};
 use crate::DirectorStep;
 use crate::inputs::LISTENING_TIME;
 use crate::name_memory::{INTERNAL_NETWORKS, NameMemory, PrefixesByHost};
-use crate::rules::{further_addresses, whole_container_services};
+use crate::rules::{other_addresses_of, whole_container_services};
 use crate::step_context::StepContext;
 
 /// Keeps the memory up to date.
@@ -50,7 +50,7 @@ impl NameMemoryUpdater {
         let is_reachable = |host: &HostId| by_id.get(host).is_some_and(|member| member.state.is_reachable());
         let confirmed_before = std::mem::take(&mut self.confirmed);
 
-        let mut selectors = announced(context, members, policy, catalogue);
+        let mut selectors = announced_prefixes(context, members, policy, catalogue);
         for (selector, hosts) in &mut selectors {
             self.confirmed.extend(hosts.keys().copied().filter(is_reachable).map(|host| (selector.clone(), host)));
             for (host, prefixes) in self.current.selectors.get(selector).into_iter().flatten() {
@@ -73,14 +73,14 @@ impl NameMemoryUpdater {
         selectors.retain(|_, hosts| !hosts.is_empty());
 
         let names = privileged_hosts(policy).chain(privileged_hosts(&context.host_info.config.policy));
-        let next = NameMemory { hosts: self.identities(names.collect(), members), selectors };
+        let next = NameMemory { hosts: self.host_ids_by_name(names.collect(), members), selectors };
         if next != *self.current {
             self.current = Arc::new(next);
         }
     }
 
     /// A name stays with its first owner until another is granted it. An issuer does not know this host's own rules.
-    fn identities(&self, names: BTreeSet<&str>, members: &[MemberView]) -> BTreeMap<String, HostId> {
+    fn host_ids_by_name(&self, names: BTreeSet<&str>, members: &[MemberView]) -> BTreeMap<String, HostId> {
         let mut hosts = self.current.hosts.clone();
         hosts.retain(|name, _| names.contains(name.as_str()));
         for member in members.iter().filter(|member| names.contains(member.name.as_str())) {
@@ -93,7 +93,7 @@ impl NameMemoryUpdater {
     }
 
     /// The names of the hosts that get no rights by them.
-    pub(crate) fn withheld(&self, context: &StepContext<'_>, members: &[MemberView]) -> BTreeSet<String> {
+    pub(crate) fn withheld_names(&self, context: &StepContext<'_>, members: &[MemberView]) -> BTreeSet<String> {
         let is_withheld = |member: &&MemberView| {
             member.authority.certificate().is_some_and(|held| held.certificate.is_name_withheld())
                 || self.current.hosts.get(&member.name).is_some_and(|owner| *owner != member.host)
@@ -111,7 +111,7 @@ pub fn privileged_hosts(policy: &PolicySet) -> impl Iterator<Item = &str> {
 }
 
 /// The prefixes that other hosts announce now for each service and network in the rules.
-fn announced(
+fn announced_prefixes(
     context: &StepContext<'_>,
     members: &[MemberView],
     policy: &PolicySet,
@@ -129,7 +129,7 @@ fn announced(
         }
         for (host, instances) in hosts.iter_mut().filter(|_| whole.contains(name)) {
             let containers = containers.entry(*host).or_insert_with(|| context.gossip.address_pairs(*host));
-            instances.extend(further_addresses(instances, containers));
+            instances.extend(other_addresses_of(instances, containers));
         }
         hosts
     };

@@ -1,4 +1,5 @@
-//! The last known meaning of the names in rules. It is saved, so that neither a start nor an absent host turns a rule off.
+//! The hosts and prefixes that the names in rules last resolved to. They are saved, so that neither a restart nor an absent host
+//! turns a rule off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,15 +26,15 @@ pub struct NameMemory {
 impl NameMemory {
     /// The prefixes on other hosts that a selector stands for, if any.
     pub(crate) fn prefixes(&self, selector: &Selector) -> impl Iterator<Item = Prefix> + use<'_> {
-        self.under(&selector.to_string())
+        self.prefixes_by_key(&selector.to_string())
     }
 
     /// The blocks of internal networks on other hosts. Only the host of a proxy keeps them.
     pub(crate) fn internal_blocks(&self) -> impl Iterator<Item = Prefix> + use<'_> {
-        self.under(INTERNAL_NETWORKS)
+        self.prefixes_by_key(INTERNAL_NETWORKS)
     }
 
-    fn under(&self, key: &str) -> impl Iterator<Item = Prefix> + use<'_> {
+    fn prefixes_by_key(&self, key: &str) -> impl Iterator<Item = Prefix> + use<'_> {
         self.selectors.get(key).into_iter().flat_map(BTreeMap::values).flatten().copied()
     }
 }

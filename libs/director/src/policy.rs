@@ -55,9 +55,9 @@ impl PolicyRollout {
 
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>, view: &ClusterView) {
         match event {
-            GossipEvent::PolicyChanged(_) => self.follow_store(context, view),
+            GossipEvent::PolicyChanged(_) => self.sync_from_store(context, view),
             // The store may have ended the trial.
-            GossipEvent::DefinitionsChanged if self.tracker.deadline().is_some() => self.follow_store(context, view),
+            GossipEvent::DefinitionsChanged if self.tracker.deadline().is_some() => self.sync_from_store(context, view),
             GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => {
                 return self.read_statuses(context);
             }
@@ -68,7 +68,7 @@ impl PolicyRollout {
     }
 
     /// Takes the current version. That of the event may be outdated, as when the saved store was loaded after it.
-    fn follow_store(&mut self, context: &mut StepContext<'_>, view: &ClusterView) {
+    fn sync_from_store(&mut self, context: &mut StepContext<'_>, view: &ClusterView) {
         let Some(policy) = context.gossip.policy() else { return };
         let Some(entry) = context.gossip.definitions().current(&stored::key()) else { return };
         if !self.tracker.follow_entry(policy, entry, context.unix_ms, context.now) {
@@ -156,7 +156,7 @@ impl PolicyRollout {
         let set = parsed.as_ref().unwrap_or(&config.policy);
         let names = PolicyNames::new(config, known)
             .with_containers(set, &context.inputs.containers)
-            .withholding(view.withheld.clone());
+            .with_withheld_names(view.withheld.clone());
         let policy = host_policy(
             config,
             set,
@@ -165,8 +165,11 @@ impl PolicyRollout {
             &context.inputs.proxies,
         );
         self.is_validating = true;
-        context.out.trial =
-            Some(PolicyValidation { host_policy: Arc::new(pod_policy.added_to(context, policy)), rules, parsed });
+        context.out.trial = Some(PolicyValidation {
+            host_policy: Arc::new(pod_policy.candidate_host_policy(context, policy)),
+            rules,
+            parsed,
+        });
     }
 
     pub(crate) fn handle_outcome(

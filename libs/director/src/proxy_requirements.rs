@@ -33,7 +33,7 @@ pub struct ProxyRequirements {
     pub listed_names: BTreeMap<String, ListedName>,
     /// The hosts whose proxies take the connections of containers through the overlay.
     pub listeners: Vec<ProxyListener>,
-    /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.
+    /// The ports that serve sites, each with the fingerprints of the devices that its proxy knows and restricts.
     pub confirmed_devices: BTreeMap<SocketAddr, BTreeSet<u64>>,
 }
 
@@ -145,7 +145,7 @@ pub(crate) struct ExtendedPolicy(Option<(Arc<PolicySet>, Arc<PolicySet>)>);
 
 impl ExtendedPolicy {
     /// The result is the same `Arc` for as long as both parts stay the same.
-    pub(crate) fn of(&mut self, policy: Arc<PolicySet>, rules: &[FilterRule]) -> Arc<PolicySet> {
+    pub(crate) fn with_proxy_rules(&mut self, policy: Arc<PolicySet>, rules: &[FilterRule]) -> Arc<PolicySet> {
         if rules.is_empty() || policy.default == DefaultPolicy::Deny {
             self.0 = None;
             return policy;

@@ -47,7 +47,7 @@ pub struct PolicyNames<'a> {
     services: &'a Catalogue,
     kind: HostKind,
     /// The further addresses of this host's instances, by service.
-    further: HashMap<String, Vec<Prefix>>,
+    other_addresses: HashMap<String, Vec<Prefix>>,
     memory: Arc<NameMemory>,
     withheld: BTreeSet<String>,
     devices: Arc<KnownDevices>,
@@ -72,7 +72,7 @@ impl<'a> PolicyNames<'a> {
             identities,
             services,
             kind,
-            further: HashMap::new(),
+            other_addresses: HashMap::new(),
             memory: Arc::default(),
             withheld: BTreeSet::new(),
             devices: Arc::default(),
@@ -84,7 +84,7 @@ impl<'a> PolicyNames<'a> {
         for name in whole_container_services(policy) {
             let members = self.services.services.get(name).map_or(&[][..], |service| &service.members);
             let instances = members.iter().map(|member| Prefix::host(member.instance.address)).collect();
-            self.further.insert(name.to_owned(), further_addresses(&instances, containers));
+            self.other_addresses.insert(name.to_owned(), other_addresses_of(&instances, containers));
         }
         self
     }
@@ -96,12 +96,12 @@ impl<'a> PolicyNames<'a> {
     }
 
     /// Adds the last known prefixes on other hosts.
-    pub(crate) fn remembering(self, memory: Arc<NameMemory>) -> Self {
+    pub(crate) fn with_name_memory(self, memory: Arc<NameMemory>) -> Self {
         Self { memory, ..self }
     }
 
-    /// Gives these hosts no rights by their names.
-    pub(crate) fn withholding(self, withheld: BTreeSet<String>) -> Self {
+    /// Names the hosts that get no rights from rules that name them, as when the name was not granted to them.
+    pub(crate) fn with_withheld_names(self, withheld: BTreeSet<String>) -> Self {
         Self { withheld, ..self }
     }
 
@@ -114,7 +114,7 @@ impl<'a> PolicyNames<'a> {
     }
 
     /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
-    pub(crate) fn without(mut self, protected: &ProtectedNetworks, config: &Config) -> Self {
+    pub(crate) fn without_protected(mut self, protected: &ProtectedNetworks, config: &Config) -> Self {
         let rest = |prefix: &Prefix| {
             let is_in_pool = config.overlay.pool.iter().any(|pool| pool.covers(prefix));
             if is_in_pool { vec![*prefix] } else { protected.rest_of(*prefix) }
@@ -142,7 +142,7 @@ impl HostResolver for PolicyNames<'_> {
     fn service(&self, name: &str) -> Option<Vec<Prefix>> {
         let overlay = self.services.services.get(name).map(|service| {
             let instances = service.members.iter().map(|member| Prefix::host(member.instance.address));
-            instances.chain(self.further.get(name).into_iter().flatten().copied()).collect()
+            instances.chain(self.other_addresses.get(name).into_iter().flatten().copied()).collect()
         });
         self.with_remembered(&Selector::Service(name.to_owned()), overlay)
     }
@@ -173,7 +173,7 @@ pub(crate) fn whole_container_services(policy: &PolicySet) -> BTreeSet<&str> {
 }
 
 /// The other addresses of the containers that have these instances.
-pub(crate) fn further_addresses(instances: &BTreeSet<Prefix>, containers: &[Vec<IpAddr>]) -> Vec<Prefix> {
+pub(crate) fn other_addresses_of(instances: &BTreeSet<Prefix>, containers: &[Vec<IpAddr>]) -> Vec<Prefix> {
     let is_instance = |address: &IpAddr| instances.contains(&Prefix::host(*address));
     let addresses = containers.iter().filter(|addresses| addresses.iter().any(is_instance)).flatten();
     addresses.filter(|address| !is_instance(address)).copied().map(Prefix::host).collect()
@@ -248,6 +248,6 @@ pub fn first_host_policy_in(
     let overlay = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
     let names = PolicyNames::new(config, overlay)
         .with_containers(policy, &more.containers)
-        .withholding(more.withheld.into_iter().collect());
+        .with_withheld_names(more.withheld.into_iter().collect());
     host_policy(config, policy, &names, &ServedPorts::new(served, policy, &names), &more.proxies)
 }

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 /// A rebuild is charged this many times its duration.
 const CHARGE_FACTOR: u32 = 5;
 /// The least and the most that one is charged; the most keeps a pause of the machine from delaying changes.
-const CHARGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const CHARGE_LIMITS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 /// How much may be charged before rebuilds have to wait.
-const RESERVE: Duration = Duration::from_secs(2);
+const BUDGET_RESERVE: Duration = Duration::from_secs(2);
 /// How long after the start peers are probed quickly.
 const QUICK_PROBES_FOR: Duration = Duration::from_secs(5);
 /// How long after a probe its echo is looked for.
 const FIRST_CHECK_AFTER: Duration = Duration::from_millis(500);
 /// A timed task that is less late than this keeps its rhythm.
-const ON_TIME: Duration = Duration::from_millis(5);
+const LATENESS_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// The steps of a recomputation. The first stale one runs next, and marks those that depend on what it has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +83,7 @@ pub(crate) struct StepScheduler {
     /// Whether this iteration ignores the budget.
     is_urgent: bool,
     /// Whether this iteration has drawn on it.
-    has_drawn: bool,
+    has_used_budget: bool,
 }
 
 impl StepScheduler {
@@ -91,7 +91,14 @@ impl StepScheduler {
         let deadlines = [TimedTask::Probe, TimedTask::CheckPaths, TimedTask::ScanUnderlay]
             .map(|it| (TimerKey::TimedTask(it), now))
             .into();
-        Self { started: now, deadlines, deferred: BTreeSet::new(), refilled_at: now, is_urgent: true, has_drawn: false }
+        Self {
+            started: now,
+            deadlines,
+            deferred: BTreeSet::new(),
+            refilled_at: now,
+            is_urgent: true,
+            has_used_budget: false,
+        }
     }
 
     /// Marks steps to run at once.
@@ -135,14 +142,18 @@ impl StepScheduler {
         let deferred = self.deferred.first().copied().filter(|_| self.is_urgent || self.budget_at() <= now);
         let step = due.into_iter().chain(deferred).min()?;
         self.deadlines.remove(&TimerKey::Step(step));
-        self.has_drawn |= self.deferred.remove(&step) && !self.is_urgent;
+        self.has_used_budget |= self.deferred.remove(&step) && !self.is_urgent;
         Some(step)
     }
 
     pub(crate) fn poll_task(&mut self, now: Instant) -> Option<TimedTask> {
         let task =
             self.due(now).find_map(|timer| if let TimerKey::TimedTask(task) = timer { Some(task) } else { None })?;
-        let due = self.deadlines.remove(&TimerKey::TimedTask(task)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
+        let due = self
+            .deadlines
+            .remove(&TimerKey::TimedTask(task))
+            .filter(|due| now < *due + LATENESS_TOLERANCE)
+            .unwrap_or(now);
         let period_ms = match task {
             TimedTask::Probe if now < self.started + QUICK_PROBES_FOR => 100,
             TimedTask::Probe => 1_000,
@@ -161,10 +172,11 @@ impl StepScheduler {
     }
 
     pub(crate) fn end_iteration(&mut self, began: Instant, took: Duration) {
-        if self.has_drawn {
-            self.refilled_at = self.refilled_at.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
+        if self.has_used_budget {
+            self.refilled_at =
+                self.refilled_at.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE_LIMITS.0, CHARGE_LIMITS.1);
         }
-        (self.is_urgent, self.has_drawn) = (false, false);
+        (self.is_urgent, self.has_used_budget) = (false, false);
     }
 
     fn due(&self, now: Instant) -> impl Iterator<Item = TimerKey> {
@@ -172,7 +184,7 @@ impl StepScheduler {
     }
 
     fn budget_at(&self) -> Instant {
-        self.refilled_at.checked_sub(RESERVE).unwrap_or(self.started)
+        self.refilled_at.checked_sub(BUDGET_RESERVE).unwrap_or(self.started)
     }
 
     fn set(&mut self, timer: TimerKey, at: Instant) {

@@ -39,7 +39,7 @@ pub struct ClusterView {
     pub counters: GossipCounters,
     /// The networks of the cluster.
     pub networks: Arc<ClusterNetworks>,
-    /// Which labels addresses carry.
+    /// The container labels of each address.
     pub identities: Arc<AddressLabels>,
     /// Members that answer and have not said yet that they have all that this host published.
     pub unaware: Vec<HostId>,

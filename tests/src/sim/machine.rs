@@ -272,7 +272,7 @@ impl Machine {
         let now = clocks.instant;
         commit_writes(config, gossip, clocks);
         // No packets are carried here, and the underlay never changes.
-        while self.director.poll_chore(now).is_some() {}
+        while self.director.poll_timed_task(now).is_some() {}
         if let Some((_, rules)) = self.installing.take_if(|(at, _)| *at <= now) {
             self.kernel = Arc::clone(&rules);
             self.director.handle_input(DirectorInput::EdgeRules(rules), now);
@@ -284,7 +284,7 @@ impl Machine {
             self.director.handle_input(DirectorInput::Elections(self.outcomes.clone()), now);
         }
         let mut out = self.director.recompute(gossip, &Answers(config, &self.memory), clocks);
-        self.director.end_turn(now, Duration::ZERO);
+        self.director.end_iteration(now, Duration::ZERO);
         self.apply(&mut out, config, now);
         self.save_definitions(config, gossip, now);
         out

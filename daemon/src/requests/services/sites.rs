@@ -189,7 +189,7 @@ impl SiteRequests {
         query: impl FnOnce(&SiteContext<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let (inputs, update) = self.read_inputs().await?;
-        let thread = tokio::task::spawn_blocking(move || query(&inputs.surroundings(&update, now_ms)));
+        let thread = tokio::task::spawn_blocking(move || query(&inputs.site_context(&update, now_ms)));
         thread.await.map_err(|_| ended("planner of sites"))
     }
 

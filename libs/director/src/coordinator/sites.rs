@@ -196,7 +196,7 @@ impl SitesFeature {
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
             device_filter: host.residents.contains_key(PROXY_NAME).then(|| Arc::clone(&host.snapshot)),
-            follows_filter: has_devices || has_lists || self.plan.urls.has_loopback,
+            depends_on_filter: has_devices || has_lists || self.plan.urls.has_loopback,
             lookups: Arc::clone(&self.lookups.results),
             daemon_ports: self.daemon_ports.clone(),
         }

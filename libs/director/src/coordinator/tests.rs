@@ -106,7 +106,7 @@ impl Driver {
     fn define(&mut self, subject: SitesEntryKind, name: &str, text: &str, trial_ms: Option<u64>) -> WriteId {
         let inputs = self.coordinator.site_inputs(&self.host);
         let gossip_inputs = GossipInputs::alone(OWN, &self.store);
-        let here = inputs.surroundings(&gossip_inputs, self.now.unix_ms);
+        let here = inputs.site_context(&gossip_inputs, self.now.unix_ms);
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
 
         let request = change_set(vec![change], trial_ms).unwrap();
@@ -138,7 +138,7 @@ impl Driver {
     }
 
     fn iterate(&mut self) {
-        self.coordinator.handle_turn(&self.host, self.now);
+        self.coordinator.run_due_work(&self.host, self.now);
 
         while let Some(action) = self.coordinator.poll_action() {
             match action {

@@ -1,4 +1,4 @@
-//! Which edge addresses there are, from Kubernetes' tables and from definitions, and whether this host may announce each.
+//! Collects the edge addresses from Kubernetes' tables and from definitions, and decides whether this host may announce each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,7 +39,7 @@ impl DesiredAddress {
     }
 
     /// Whether it has a user of this kind.
-    pub(crate) fn has(&self, purpose: EdgePurpose) -> bool {
+    pub(crate) fn has_purpose(&self, purpose: EdgePurpose) -> bool {
         self.users.iter().any(|(of, _)| *of == purpose)
     }
 
@@ -50,7 +50,7 @@ impl DesiredAddress {
     }
 
     /// Lets only these hosts announce it, as far as they may already. Returns false, and changes nothing, if none would be left.
-    fn narrow(&mut self, hosts: &[String], this_host: &str) -> bool {
+    fn restrict_hosts(&mut self, hosts: &[String], this_host: &str) -> bool {
         let Some(common) = common_hosts(&self.hosts, hosts) else { return false };
         self.hosts = common;
         if !self.hosts.is_empty() && !self.hosts.iter().any(|host| host == this_host) {
@@ -159,7 +159,8 @@ impl DesiredAddresses {
                 };
                 let (users, is_unserved) = (vec![(EdgePurpose::Public, key.to_owned())], is_local.is_none());
                 // The issuer lets Services share an address only if the same nodes can announce it for all of them.
-                if let Some(first) = self.usable.get_mut(address).filter(|first| first.has(EdgePurpose::Public)) {
+                if let Some(first) = self.usable.get_mut(address).filter(|first| first.has_purpose(EdgePurpose::Public))
+                {
                     first.users.extend(users);
                     (first.blocker, first.is_unserved) = (first.blocker.or(blocker), first.is_unserved && is_unserved);
                     continue;
@@ -177,8 +178,8 @@ impl DesiredAddresses {
         let why = if let Some(first) = self.usable.get_mut(&address) {
             let may_share = first.is_shareable
                 && desired.is_shareable
-                && !(first.has(EdgePurpose::Egress) && desired.has(EdgePurpose::Egress));
-            if may_share && first.narrow(&desired.hosts, here.name) {
+                && !(first.has_purpose(EdgePurpose::Egress) && desired.has_purpose(EdgePurpose::Egress));
+            if may_share && first.restrict_hosts(&desired.hosts, here.name) {
                 first.users.extend(desired.users);
                 return;
             }

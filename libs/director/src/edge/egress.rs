@@ -1,4 +1,4 @@
-//! Egress rules: which of this host's containers they choose, and what that means to the packet path and the kernel.
+//! Egress rules: the containers of this host that each selects, and the resulting tables for the packet path and the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,6 @@
-//! Edge addresses in the director. One step gathers definitions, records and the outcomes of the elections, and tells the threads of
+//! Edge addresses in the director: public and egress addresses, each of which one elected host announces on its LAN.
+//!
+//! One step gathers definitions, records and the outcomes of the elections, and tells the threads of
 //! the elections, the packet path, the kernel and the members what follows from them.
 
 mod desired;
@@ -46,9 +48,9 @@ const EARLY_RETRY: Duration = Duration::from_secs(1);
 /// Records that arrive within this time are taken together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How often members' lists of containers are read at most, because each change costs a gateway a run of `nft`.
-const SOURCES_EVERY: Duration = Duration::from_millis(250);
+const SOURCES_INTERVAL: Duration = Duration::from_millis(250);
 /// How often everything is looked at while there are edge addresses.
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often clients are prompted after a change of gateway.
 const PROMPT_ROUNDS: u8 = 2;
 
@@ -166,7 +168,7 @@ impl EdgeManager {
             records.definitions = gossip.table_of::<EdgeDefinitions>(host);
         }
         if !self.changed_sources.is_empty() && self.sources_due.is_none_or(|due| due <= now) {
-            self.sources_due = Some(now + SOURCES_EVERY);
+            self.sources_due = Some(now + SOURCES_INTERVAL);
             for host in std::mem::take(&mut self.changed_sources) {
                 self.members.entry(host).or_default().sources = gossip.table_of::<EgressSources>(host);
             }
@@ -211,7 +213,7 @@ impl EdgeManager {
         desired.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
         let is_in_use = !desired.usable.is_empty() || !desired.problems.is_empty() || !rules.is_empty();
         if is_in_use {
-            context.scheduler.mark_at(DirectorStep::Edge, context.now + REFRESH_EVERY);
+            context.scheduler.mark_at(DirectorStep::Edge, context.now + REFRESH_INTERVAL);
         } else if self.kernel.is_none() && !self.is_loaded {
             return;
         }
@@ -441,7 +443,7 @@ impl EdgeManager {
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
-            let is_egress = desired.usable.get(address).is_some_and(|it| it.has(EdgePurpose::Egress));
+            let is_egress = desired.usable.get(address).is_some_and(|it| it.has_purpose(EdgePurpose::Egress));
             if let Some(host) = placement.announcer.filter(|_| is_egress)
                 && gateways.insert(*address, (host, placement.term)) != Some((host, placement.term))
             {
@@ -450,7 +452,7 @@ impl EdgeManager {
         }
         let due: BTreeSet<IpAddr> = prompts.iter().filter(|(_, (_, at))| *at <= now).map(|(it, _)| *it).collect();
         for address in &due {
-            prompts.entry(*address).and_modify(|it| *it = (it.0 - 1, now + REFRESH_EVERY));
+            prompts.entry(*address).and_modify(|it| *it = (it.0 - 1, now + REFRESH_INTERVAL));
         }
         prompts.retain(|_, (rounds, _)| *rounds > 0);
         context.out.prompts.extend(due.into_iter().filter(|_| !table.chosen.is_empty()));
@@ -493,7 +495,7 @@ impl EdgePlan {
             let desired = self.desired.usable.get(address).filter(|desired| desired.blocker.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
-            let is_surplus = is_announcer && placement.is_surplus && !desired.has(EdgePurpose::Egress);
+            let is_surplus = is_announcer && placement.is_surplus && !desired.has_purpose(EdgePurpose::Egress);
             Some((*address, ElectionOrder { turn: byte(ahead), is_surplus }))
         };
         ElectionOrders { addresses: self.placements.iter().filter_map(order).collect(), reach: byte(reach) }

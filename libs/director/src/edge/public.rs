@@ -130,7 +130,7 @@ impl PublicPorts {
                 }
                 let usable = || ports.iter().flat_map(|it| it.backends()).filter(|it| it.weight > 0 && !it.draining);
                 served.extend(usable().next().map(|_| *address));
-                desired.is_unserved = !served.contains(address) && !desired.has(EdgePurpose::Egress);
+                desired.is_unserved = !served.contains(address) && !desired.has_purpose(EdgePurpose::Egress);
                 // A service without any instance must not take the address away from its other users.
                 let counts = desired.users.len() == 1 || usable().next().is_some();
                 if is_local && counts && !usable().any(serves) {

@@ -101,7 +101,8 @@ fn own_part(desired: &DesiredAddress, outcome: Option<&ElectionOutcome>) -> (Loc
 /// Why nobody announces an address. `note` is about this host.
 fn unannounced_problem(address: IpAddr, desired: &DesiredAddress, placement: &EdgePlacement, note: &str) -> Problem {
     let hosts = &desired.hosts;
-    let effect = if desired.has(EdgePurpose::Egress) { ", so its containers do not reach the outside" } else { "" };
+    let effect =
+        if desired.has_purpose(EdgePurpose::Egress) { ", so its containers do not reach the outside" } else { "" };
     let what = format!("no host announces {address}, {}{effect}", desired.describe());
     if let Some(mac) = placement.blocked_by {
         return Problem {

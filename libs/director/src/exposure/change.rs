@@ -1,4 +1,5 @@
-//! Works out the entry points that a change opens and closes, by surveying each state of the cluster beyond the other.
+//! Works out the entry points that a change opens and closes, by surveying the cluster before and after it, each against the other.
+//! A *doubt* is a note on a possible effect that the survey cannot work out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use overlay_wire::policy::{PolicySet, published_text};
 
 use super::cluster::{ClusterModel, ClusterVariant};
 use super::survey::ExposureSurvey;
-use super::{ExposureContext, ExposureReports, unjudged_notes};
+use super::{ExposureContext, ExposureReports, accuracy_notes};
 use crate::devices::{DeviceState, KnownDevice, KnownDevices};
 use crate::plain_policy;
 use crate::sites::{GossipInputs, SiteInputs, SitePlanner, SitesPlan};
@@ -107,8 +108,9 @@ pub fn assess(
         return doubt("this release cannot read the new policy".to_owned());
     };
     let devices = devices_after(context, candidate, &definitions);
-    let plans = planning.map(|planning| plans(planning, context, &definitions));
-    let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[SitesPlan; 2]>::each_ref);
+    let plan_before_and_after = planning.map(|planning| plan_before_and_after(planning, context, &definitions));
+    let [plan_before, plan_after] =
+        plan_before_and_after.as_ref().map_or([&*context.plan; 2], <[SitesPlan; 2]>::each_ref);
 
     let active_state = ClusterVariant {
         definitions: &context.definitions,
@@ -123,24 +125,24 @@ pub fn assess(
     let has_new_policy = policy != context.policy;
     let entry_points = |survey: &ExposureSurvey<'_>| {
         let mut entry_points =
-            [survey.public_entry_points(), survey.site_entry_points(), grants(survey, candidate)].concat();
+            [survey.public_entry_points(), survey.site_entry_points(), new_grants(survey, candidate)].concat();
         if has_new_policy {
             entry_points.extend(survey.host_port_entry_points());
         }
         if has_new_policy || candidate.changes(&[DefinitionKind::DEVICE]) {
-            entry_points.extend(survey.tunnel_entry_points());
+            entry_points.extend(survey.external_entry_points());
         }
         entry_points.retain(|entry_point| entry_point.openness != Openness::Nobody);
         EntryPoint::joined(entry_points)
     };
-    let opening = ExposureSurvey::of(&after).beyond(&before);
-    let (opened, closed) = (entry_points(&opening), entry_points(&ExposureSurvey::of(&before).beyond(&after)));
+    let opening = ExposureSurvey::of(&after).with_baseline(&before);
+    let (opened, closed) = (entry_points(&opening), entry_points(&ExposureSurvey::of(&before).with_baseline(&after)));
 
-    let mut doubts = changed_networks(context, candidate, &definitions);
+    let mut doubts = internal_network_doubts(context, candidate, &definitions);
     if has_new_policy {
         doubts
             .extend(opening.lacks_labels.get().then(|| "the labels of some containers are not known here".to_owned()));
-        doubts.extend(unjudged_notes(context, reports));
+        doubts.extend(accuracy_notes(context, reports));
 
         let mut hosts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for silent in &reports.unanswered {
@@ -196,7 +198,7 @@ fn devices_after(
 }
 
 /// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
-fn plans(
+fn plan_before_and_after(
     (mut planner, inputs, mut gossip_inputs): (SitePlanner, SiteInputs, GossipInputs),
     context: &ExposureContext,
     after: &Definitions,
@@ -208,8 +210,9 @@ fn plans(
 }
 
 /// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
-fn grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryPoint> {
-    let is_in = |cluster: &ClusterModel<'_>, key| cluster.state.definitions.text(key, cluster.context.now_ms).is_some();
+fn new_grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryPoint> {
+    let is_in =
+        |cluster: &ClusterModel<'_>, key| cluster.variant.definitions.text(key, cluster.context.now_ms).is_some();
     let granted = candidate.keys().filter(|key| key.kind == DefinitionKind::GRANT && is_in(survey.cluster, key));
 
     let entry_point = |key: &DefinitionId| EntryPoint {
@@ -225,7 +228,11 @@ fn grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryP
 }
 
 /// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.
-fn changed_networks(context: &ExposureContext, candidate: &ReviewedChange, definitions: &Definitions) -> Vec<String> {
+fn internal_network_doubts(
+    context: &ExposureContext,
+    candidate: &ReviewedChange,
+    definitions: &Definitions,
+) -> Vec<String> {
     let is_internal =
         |key: &DefinitionId| context.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
     let stays_internal = |key: &DefinitionId| {

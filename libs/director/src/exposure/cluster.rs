@@ -1,9 +1,11 @@
-//! One state of the cluster, in effect or proposed: a single filter that stands in for those of all hosts, and the parties that flows
-//! run between.
+//! A model of the whole cluster, as it is or as it would be after a change, against which the survey judges sample flows.
+//!
+//! It has one packet filter that takes the place of those of all hosts, and it tells what is at an address: a container, a host,
+//! a device, a network behind a host, a foreign peer (a tunnel's other end that is not a member), or the outside.
 
 mod ports;
 mod sites;
-mod tunnels;
+mod sources;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -23,7 +25,7 @@ use overlay_wire::policy::PolicySet;
 
 pub(crate) use self::ports::HostedPort;
 pub(crate) use self::sites::ServedSite;
-pub(crate) use self::tunnels::TunnelSource;
+pub(crate) use self::sources::ExternalSource;
 use super::ExposureContext;
 use super::report::{ExposureReports, HostExposure};
 use crate::devices::{KnownDevices, access_by_address};
@@ -47,42 +49,46 @@ pub(crate) enum FlowPartyKind {
     Host,
     Device,
     /// In a network that a host announces.
-    Behind,
-    /// The same, if the network is a foreign peer's.
-    Spoke,
+    AnnouncedNetwork,
+    /// At a foreign peer whose network a host announces (a spoke).
+    AnnouncedPeer,
     /// At a foreign peer that no host announces.
-    Foreign,
+    ForeignPeer,
     Outside,
 }
 
 impl FlowParty {
     /// Its class in the filter of a host.
-    pub(crate) fn end_at(self, host: Option<PrefixOwner>) -> EndClass {
-        let is_there = self.host == host;
+    pub(crate) fn end_class_at(self, host: Option<PrefixOwner>) -> EndClass {
+        let is_on_host = self.host == host;
         match self.role {
-            FlowPartyKind::Host if is_there => EndClass::Host,
+            FlowPartyKind::Host if is_on_host => EndClass::Host,
             FlowPartyKind::Container | FlowPartyKind::Device | FlowPartyKind::Host => EndClass::Member,
-            FlowPartyKind::Spoke if is_there => EndClass::Foreign,
-            FlowPartyKind::Behind | FlowPartyKind::Spoke => EndClass::Behind,
-            FlowPartyKind::Foreign => EndClass::Foreign,
+            FlowPartyKind::AnnouncedPeer if is_on_host => EndClass::Foreign,
+            FlowPartyKind::AnnouncedNetwork | FlowPartyKind::AnnouncedPeer => EndClass::Behind,
+            FlowPartyKind::ForeignPeer => EndClass::Foreign,
             FlowPartyKind::Outside => EndClass::Outside,
         }
     }
 
     /// Whether a path leads to another party, whatever the policy says.
     pub(crate) fn has_path_to(self, to: Self) -> bool {
-        let is_near = self.host == to.host;
+        let is_same_host = self.host == to.host;
         match (self.role, to.role) {
             _ if self.address == to.address || self.address.is_ipv4() != to.address.is_ipv4() => false,
             (FlowPartyKind::Container, FlowPartyKind::Outside) => true,
             (FlowPartyKind::Outside, FlowPartyKind::Container)
-            | (FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::Behind, FlowPartyKind::Foreign) => {
-                is_near
-            }
-            (FlowPartyKind::Foreign, FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::Behind) => is_near,
-            (FlowPartyKind::Outside | FlowPartyKind::Foreign, _)
-            | (_, FlowPartyKind::Outside | FlowPartyKind::Foreign) => false,
-            (FlowPartyKind::Behind, FlowPartyKind::Behind) => !is_near,
+            | (
+                FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::AnnouncedNetwork,
+                FlowPartyKind::ForeignPeer,
+            ) => is_same_host,
+            (
+                FlowPartyKind::ForeignPeer,
+                FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::AnnouncedNetwork,
+            ) => is_same_host,
+            (FlowPartyKind::Outside | FlowPartyKind::ForeignPeer, _)
+            | (_, FlowPartyKind::Outside | FlowPartyKind::ForeignPeer) => false,
+            (FlowPartyKind::AnnouncedNetwork, FlowPartyKind::AnnouncedNetwork) => !is_same_host,
             _ => true,
         }
     }
@@ -99,8 +105,8 @@ pub(crate) struct ClusterHost<'a> {
 impl ClusterHost<'_> {
     /// The address with this number in the host's prefix. 1 is the host's own. 2 and 3 replace a client's source address (SNAT),
     /// at published ports and at public addresses respectively.
-    pub(crate) fn numbered(&self, number: u128, like: IpAddr) -> Option<IpAddr> {
-        self.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number)
+    pub(crate) fn reserved_address(&self, number: u128, same_family_as: IpAddr) -> Option<IpAddr> {
+        self.prefixes.iter().find(|prefix| prefix.is_ipv4() == same_family_as.is_ipv4())?.nth(number)
     }
 }
 
@@ -114,12 +120,12 @@ pub(crate) struct ClusterVariant<'a> {
 
 pub(crate) struct ClusterModel<'a> {
     pub(crate) context: &'a ExposureContext,
-    pub(crate) state: ClusterVariant<'a>,
+    pub(crate) variant: ClusterVariant<'a>,
     pub(crate) hosts: BTreeMap<PrefixOwner, ClusterHost<'a>>,
     /// This host's tables, with a filter that has the ports and devices of all hosts.
     pub(crate) tables: PacketTables,
     pub(crate) ports: Vec<HostedPort>,
-    pub(crate) tunnels: Vec<TunnelSource>,
+    pub(crate) external_sources: Vec<ExternalSource>,
     sites: OnceCell<BTreeMap<&'a str, ServedSite>>,
     containers: OnceCell<ClusterContainers>,
 }
@@ -140,7 +146,7 @@ impl<'a> ClusterModel<'a> {
         Self::new(context, reports, ClusterVariant { definitions, policy, devices: &host.view.devices, plan })
     }
 
-    pub(crate) fn new(context: &'a ExposureContext, reports: &'a ExposureReports, state: ClusterVariant<'a>) -> Self {
+    pub(crate) fn new(context: &'a ExposureContext, reports: &'a ExposureReports, variant: ClusterVariant<'a>) -> Self {
         let node = &context.host.config.node;
         let host = |name: &'a str, prefixes| ClusterHost { name, prefixes, report: reports.answered.get(name) };
         let mut hosts = BTreeMap::from([(PrefixOwner::Local, host(&node.name, &node.prefixes[..]))]);
@@ -152,24 +158,28 @@ impl<'a> ClusterModel<'a> {
         let tables = context.host.snapshot.tables.clone();
         let mut cluster = Self {
             context,
-            state,
+            variant,
             hosts,
             tables,
             ports: Vec::new(),
-            tunnels: Vec::new(),
+            external_sources: Vec::new(),
             sites: OnceCell::new(),
             containers: OnceCell::new(),
         };
         cluster.ports = ports::collect(&cluster);
-        cluster.tunnels = TunnelSource::collect(&cluster);
+        cluster.external_sources = ExternalSource::collect(&cluster);
         let own_filter = std::mem::take(&mut cluster.tables.policy);
-        cluster.tables.policy = cluster.joint_filter(own_filter);
+        cluster.tables.policy = cluster.cluster_wide_filter(own_filter);
         cluster
     }
 
-    /// Gives this host's filter the state's rules, and all that the other hosts' filters know.
-    fn joint_filter(&self, mut filter: CompiledPolicy) -> CompiledPolicy {
-        let (host, ClusterVariant { policy, devices, plan, .. }) = (&self.context.host, &self.state);
+    /// Turns this host's filter into one that can judge for any host. It gets the variant's rules and the devices of all hosts, and
+    /// their ports: those at which a host's own programs serve instances (`with_served`), the published ones (`with_published`),
+    /// and those of instances that see the real clients of a public address (`with_exposed`).
+    ///
+    /// The rules are swapped in by compiling them as a shadow policy, and then taking that policy's filter.
+    fn cluster_wide_filter(&self, mut filter: CompiledPolicy) -> CompiledPolicy {
+        let (host, ClusterVariant { policy, devices, plan, .. }) = (&self.context.host, &self.variant);
         let view = &host.view;
         let known = OverlayState {
             rib: &view.rib,
@@ -179,16 +189,16 @@ impl<'a> ClusterModel<'a> {
             kind: view.kind,
         };
         let names = PolicyNames::new(&host.config, known)
-            .with_containers(policy, &self.linked_containers())
-            .remembering(Arc::clone(&view.memory))
-            .withholding(view.withheld.clone())
+            .with_containers(policy, &self.container_address_groups())
+            .with_name_memory(Arc::clone(&view.memory))
+            .with_withheld_names(view.withheld.clone())
             .with_devices(Arc::clone(devices));
 
-        let rules = ExtendedPolicy::default().of(Arc::clone(policy), &plan.facts.rules);
+        let rules = ExtendedPolicy::default().with_proxy_rules(Arc::clone(policy), &plan.facts.rules);
         let candidate = CompiledShadow { revision: 0, policy: filter.recompile(&rules, &names) };
         filter = filter.with_shadow(Some(candidate)).shadow_filter(&Fib::default()).unwrap_or_default();
 
-        // A proxy confirms a device within seconds, so that does not count as a refusal.
+        // The filter keeps a device from a proxy that has not reported it yet. That lasts seconds, so an empty map turns the check off.
         let mut device_table = filter.device_table().clone();
         device_table.confirmed.clear();
         device_table.proxies.clone_from(&plan.facts.addresses);
@@ -204,15 +214,15 @@ impl<'a> ClusterModel<'a> {
         filter
             .with_learned(None, &Fib::default())
             .with_served(ServedPorts::new(registered, &rules, &names))
-            .with_published(self.hosts.values().filter_map(published_on).collect())
-            .with_exposed(&ports::exposed(&self.ports))
+            .with_published(self.hosts.values().filter_map(published_port_table).collect())
+            .with_exposed(&ports::unmasked_targets(&self.ports))
             .with_devices(device_table)
             .with_proxies(proxies)
     }
 
     /// The addresses of each container, as far as they are known to belong together, if a rule depends on that.
-    fn linked_containers(&self) -> Vec<Vec<IpAddr>> {
-        if crate::rules::whole_container_services(self.state.policy).is_empty() {
+    fn container_address_groups(&self) -> Vec<Vec<IpAddr>> {
+        if crate::rules::whole_container_services(self.variant.policy).is_empty() {
             return Vec::new();
         }
         let mut by_name: BTreeMap<(Option<PrefixOwner>, &str), Vec<IpAddr>> = BTreeMap::new();
@@ -230,13 +240,13 @@ impl<'a> ClusterModel<'a> {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(owner, host)| (*owner, host))
     }
 
-    /// Finds out what has an address.
+    /// Classifies an address, and finds the host that it is on or behind.
     pub(crate) fn party(&self, address: IpAddr) -> FlowParty {
         let rib = &self.context.host.view.rib;
         if rib.is_in_subnet(address)
             && let Some((owner, host)) = rib.owner(address).and_then(|owner| self.hosts.get_key_value(&owner))
         {
-            let role = if host.numbered(1, address) == Some(address) {
+            let role = if host.reserved_address(1, address) == Some(address) {
                 FlowPartyKind::Host
             } else if self.tables.policy.device_name(address).is_some() {
                 FlowPartyKind::Device
@@ -252,34 +262,35 @@ impl<'a> ClusterModel<'a> {
             return FlowParty { address, host: Some(*owner), role: FlowPartyKind::Host };
         }
         // A default route says nothing about any particular address.
-        let is_around = |tunnel: &&TunnelSource| tunnel.prefix.contains(address) && !tunnel.prefix.is_default_route();
+        let contains_address =
+            |tunnel: &&ExternalSource| tunnel.prefix.contains(address) && !tunnel.prefix.is_default_route();
         let tunnel = self
-            .tunnels
+            .external_sources
             .iter()
-            .filter(is_around)
-            .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == FlowPartyKind::Spoke));
+            .filter(contains_address)
+            .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == FlowPartyKind::AnnouncedPeer));
         tunnel.map_or(FlowParty { address, host: None, role: FlowPartyKind::Outside }, |tunnel| tunnel.party(address))
     }
 
-    /// The ranges in which no client outside the overlay has its address.
-    pub(crate) fn inner_ranges(&self) -> Vec<Prefix> {
+    /// The pool and the ranges of virtual addresses. No client outside the overlay has an address in them.
+    pub(crate) fn overlay_ranges(&self) -> Vec<Prefix> {
         [&self.context.host.config.overlay.pool[..], &self.context.host.config.services.cidr].concat()
     }
 
     /// The announced networks, each with its host.
-    pub(crate) fn announced(&self) -> impl Iterator<Item = (Prefix, PrefixOwner)> {
+    pub(crate) fn announced_networks(&self) -> impl Iterator<Item = (Prefix, PrefixOwner)> {
         let claims = self.context.host.view.rib.best();
-        let announced = claims
+        let announced_networks = claims
             .filter(|claim| matches!(claim.source, ClaimSource::OwnAnnouncement | ClaimSource::RoutesRecord { .. }));
-        announced.map(|claim| (claim.prefix, claim.owner))
+        announced_networks.map(|claim| (claim.prefix, claim.owner))
     }
 
-    pub(crate) fn tunnels(&self) -> impl Iterator<Item = &TunnelSource> {
-        self.tunnels.iter()
+    pub(crate) fn external_sources(&self) -> impl Iterator<Item = &ExternalSource> {
+        self.external_sources.iter()
     }
 
     pub(crate) fn sites(&self) -> &BTreeMap<&'a str, ServedSite> {
-        self.sites.get_or_init(|| ServedSite::collect(self.state.plan))
+        self.sites.get_or_init(|| ServedSite::collect(self.variant.plan))
     }
 
     pub(crate) fn containers(&self) -> &ClusterContainers {
@@ -315,13 +326,13 @@ impl<'a> ClusterModel<'a> {
             }
         }
 
-        let devices = self.state.devices.by_name.values();
+        let devices = self.variant.devices.by_name.values();
         let of_devices: BTreeSet<&IpAddr> = devices.flat_map(|known| &known.device.addresses).collect();
         let mut containers = ClusterContainers::default();
         for (address, name) in names {
             let party = self.party(address);
             let is_placeholder =
-                |host: &ClusterHost<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
+                |host: &ClusterHost<'_>| [2, 3].iter().any(|it| host.reserved_address(*it, address) == Some(address));
             let is_placeholder = party.host.is_some_and(|owner| is_placeholder(&self.hosts[&owner]));
             if party.role != FlowPartyKind::Container || is_placeholder || of_devices.contains(&address) {
                 continue;
@@ -330,7 +341,7 @@ impl<'a> ClusterModel<'a> {
             let at = containers.all.len();
             containers.all.push((party, name.unwrap_or_else(|| address.to_string())));
             containers.by_address.insert(address, at);
-            if !self.state.plan.facts.addresses.contains(&address) {
+            if !self.variant.plan.facts.addresses.contains(&address) {
                 containers.by_network.entry(zone.network_of(address).to_owned()).or_default().push(at);
             }
         }
@@ -339,10 +350,10 @@ impl<'a> ClusterModel<'a> {
 }
 
 /// The filter's view of a host's published ports. They count only for containers that are the host's own.
-fn published_on(host: &ClusterHost<'_>) -> Option<PublishedPortTable> {
+fn published_port_table(host: &ClusterHost<'_>) -> Option<PublishedPortTable> {
     let is_own = |address| host.prefixes.iter().any(|prefix| prefix.contains(address));
     let ports = host.report?.published.iter().filter(|port| is_own(port.target.ip()));
     let addresses = host_addresses(host.prefixes);
-    let placeholders = addresses.iter().filter_map(|address| host.numbered(2, *address)).collect();
+    let placeholders = addresses.iter().filter_map(|address| host.reserved_address(2, *address)).collect();
     Some(published(ports, &addresses, placeholders))
 }

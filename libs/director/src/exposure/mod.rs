@@ -1,7 +1,8 @@
-//! Finds out what is open: every entry point into the cluster, all that one source can reach, and the entry points that a change opens or closes.
+//! The exposure report: every entry point into the cluster, all that one source can reach, and what a change opens or closes.
+//! Each row of it is an [`EntryPoint`], also one that describes outbound traffic or a refusal.
 //!
-//! Nothing here matches a rule. A survey divides addresses and ports into ranges that no rule tells apart, and puts one flow of each
-//! range to the packet filter. Sites are judged by the functions that their proxies' tables come from.
+//! Nothing here matches rules itself. A survey divides addresses and ports into ranges that no rule tells apart, and gives one sample
+//! flow of each to the packet filter. Sites are judged by the functions that their proxies' tables come from.
 //!
 //! A host knows the cluster's definitions, containers and routes from gossip, but not the other hosts' ports and peers. Those come
 //! in a [`HostExposure`] from each.
@@ -64,10 +65,10 @@ pub fn list(context: &ExposureContext, reports: &ExposureReports) -> ExposureRep
     let mut entry_points: Vec<EntryPoint> = reports.answered.values().flat_map(|report| report.ways.clone()).collect();
     entry_points.extend(survey.public_entry_points());
     entry_points.extend(survey.site_entry_points());
-    entry_points.extend(survey.tunnel_entry_points());
+    entry_points.extend(survey.external_entry_points());
 
-    let has_tunnels = cluster.tunnels().next().is_some();
-    let mut notes = if has_tunnels { unjudged_notes(context, reports) } else { Vec::new() };
+    let has_tunnels = cluster.external_sources().next().is_some();
+    let mut notes = if has_tunnels { accuracy_notes(context, reports) } else { Vec::new() };
     notes.extend(ingress_note(context));
     ExposureReport { ways: EntryPoint::joined(entry_points), unanswered: reports.unanswered.clone(), notes }
 }
@@ -77,7 +78,7 @@ pub fn list(context: &ExposureContext, reports: &ExposureReports) -> ExposureRep
 pub fn reach(context: &ExposureContext, reports: &ExposureReports, sources: &[IpAddr]) -> ExposureReport {
     let cluster = ClusterModel::active(context, reports);
     let ways = ExposureSurvey::of(&cluster).entry_points_from(sources);
-    let notes = unjudged_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
+    let notes = accuracy_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
     ExposureReport { ways, unanswered: reports.unanswered.clone(), notes }
 }
 
@@ -89,7 +90,7 @@ fn ingress_note(context: &ExposureContext) -> Option<String> {
 }
 
 /// Names the hosts for which the report may be wrong, because they have another policy or pod policies that this host lacks.
-fn unjudged_notes(context: &ExposureContext, reports: &ExposureReports) -> Vec<String> {
+fn accuracy_notes(context: &ExposureContext, reports: &ExposureReports) -> Vec<String> {
     let own = report::fingerprint(&context.policy);
     let hosts_with = |has: &dyn Fn(&HostExposure) -> bool| {
         let others = reports.answered.iter().filter(|(host, _)| **host != context.host.config.node.name);
@@ -101,9 +102,11 @@ fn unjudged_notes(context: &ExposureContext, reports: &ExposureReports) -> Vec<S
     if !differing.is_empty() {
         notes.push(format!("another policy is active on {differing}, and this host has evaluated its own"));
     }
-    let gated = hosts_with(&|report| report.has_network_policies);
-    if !gated.is_empty() {
-        notes.push(format!("the network policies of the pods on {gated} are known only there, and may close more"));
+    let with_pod_policy = hosts_with(&|report| report.has_network_policies);
+    if !with_pod_policy.is_empty() {
+        notes.push(format!(
+            "the network policies of the pods on {with_pod_policy} are known only there, and may close more"
+        ));
     }
     notes
 }

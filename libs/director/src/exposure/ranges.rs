@@ -17,7 +17,7 @@ use overlay_wire::policy::{FilterRule, RuleProtocol, Selector};
 const UNROUTABLE: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/3", "fe80::/10", "ff00::/8"];
 /// The protocols that never pass the overlay: IPIP, 6in4 and GRE.
-const TUNNELS: [u8; 3] = [4, 41, 47];
+const TUNNEL_PROTOCOLS: [u8; 3] = [4, 41, 47];
 
 /// A prefix without the narrower ones that were cut out of it.
 #[derive(Debug, Clone, Copy)]
@@ -29,29 +29,34 @@ pub(crate) struct AddressClass {
     pub(crate) parent: Option<usize>,
 }
 
-/// All addresses of the family of one.
-pub(crate) fn everywhere(like: IpAddr) -> Prefix {
-    let zero = if like.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+/// `0.0.0.0/0` or `::/0`, by the family of an address.
+pub(crate) fn all_addresses(same_family_as: IpAddr) -> Prefix {
+    let zero =
+        if same_family_as.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     Prefix::truncating(zero, 0).expect("every family has the length 0")
 }
 
-/// Divides a prefix at the `cuts`, and leaves out the `excluded` ones. A range comes after those around it.
-pub(crate) fn divide(whole: Prefix, cuts: impl IntoIterator<Item = Prefix>, excluded: &[Prefix]) -> Vec<AddressClass> {
+/// Divides a prefix at the narrower prefixes in `split_points`, and leaves out the `excluded` ones. A range comes after those around it.
+pub(crate) fn split_prefix(
+    whole: Prefix,
+    split_points: impl IntoIterator<Item = Prefix>,
+    excluded: &[Prefix],
+) -> Vec<AddressClass> {
     let unroutable = UNROUTABLE.iter().filter_map(|text| text.parse().ok());
     let excluded: Vec<Prefix> = excluded.iter().copied().chain(unroutable).filter(|it| whole.covers(it)).collect();
-    let inside = cuts.into_iter().chain(excluded.iter().copied()).filter(|cut| whole.covers(cut));
+    let inside = split_points.into_iter().chain(excluded.iter().copied()).filter(|cut| whole.covers(cut));
     let sorted = Vec::from_iter(BTreeSet::from_iter(inside.chain([whole])));
 
     let mut ranges: Vec<AddressClass> = Vec::new();
-    let mut around: Vec<usize> = Vec::new();
+    let mut enclosing: Vec<usize> = Vec::new();
     for (at, prefix) in sorted.iter().enumerate().filter(|(_, it)| !excluded.iter().any(|hole| hole.covers(it))) {
         // A prefix sorts just before those that it covers. If they fill it, it has no address of its own.
         let Some(rest) = without(*prefix, &sorted[at + 1..]).into_iter().next() else { continue };
-        while around.pop_if(|wider| !ranges[*wider].prefix.covers(prefix)).is_some() {}
+        while enclosing.pop_if(|wider| !ranges[*wider].prefix.covers(prefix)).is_some() {}
 
         let sample = rest.nth(1).unwrap_or(rest.addr());
-        ranges.push(AddressClass { prefix: *prefix, sample, parent: around.last().copied() });
-        around.push(ranges.len() - 1);
+        ranges.push(AddressClass { prefix: *prefix, sample, parent: enclosing.last().copied() });
+        enclosing.push(ranges.len() - 1);
     }
     ranges
 }
@@ -168,22 +173,22 @@ pub(crate) fn protocol_name(number: u8) -> String {
 
 /// The protocols and ports at which a decision can change.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TrafficCuts {
+pub(crate) struct TrafficSplitPoints {
     /// Each is a protocol and the first port of a range.
     starts: BTreeSet<(u8, u16)>,
     protocols: BTreeSet<u8>,
 }
 
-impl TrafficCuts {
+impl TrafficSplitPoints {
     /// Those of Kubernetes' network policies, apart from the ports that pods name.
     pub(crate) fn of_pod_policy(policy: &CompiledPolicy) -> Self {
-        let mut cuts = Self::default();
+        let mut split_points = Self::default();
         for ports in pod_policy_rules(policy).flat_map(|rule| &rule.ports) {
             if let PolicyPorts::Numbered { protocol, first, last } = ports {
-                cuts.add_ports(protocol.number(), *first, *last);
+                split_points.add_ports(protocol.number(), *first, *last);
             }
         }
-        cuts
+        split_points
     }
 
     pub(crate) fn add_rule(&mut self, rule: &FilterRule) {
@@ -191,7 +196,7 @@ impl TrafficCuts {
         for range in &rule.ports {
             self.add_ports(number, range.first(), range.last());
         }
-        if ![TCP, UDP, ICMP, ICMPV6].contains(&number) && !TUNNELS.contains(&number) {
+        if ![TCP, UDP, ICMP, ICMPV6].contains(&number) && !TUNNEL_PROTOCOLS.contains(&number) {
             self.protocols.insert(number);
         }
     }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostExposure {
-    /// Its ports and listeners, as it has judged them itself.
+    /// The entry points at its ports and listeners, as it has judged them itself.
     pub(crate) ways: Vec<EntryPoint>,
     pub(crate) published: Vec<PublishedPort>,
     /// Its NodePorts and the addresses of load balancers.
@@ -50,7 +50,7 @@ pub(crate) struct ForwardedPort {
     pub(crate) sources: Option<Vec<Prefix>>,
     /// The address that the targets see in place of the client's.
     pub(crate) mask: Option<IpAddr>,
-    /// What has asked for it.
+    /// The setting or owner that opened it, as the report shows it.
     pub(crate) key: String,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct PeerRanges {
 pub struct KernelPorts {
     /// The published ones.
     pub published: Vec<PublishedPort>,
-    /// Those of services.
+    /// The external ports of services: NodePorts and external addresses.
     pub entrances: Arc<ExternalPorts>,
     /// Those of the daemon's servers for containers, each with its protocol.
     pub servers: Vec<(u8, u16)>,

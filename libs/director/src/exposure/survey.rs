@@ -1,4 +1,6 @@
-//! Puts flows to the filter of one state of the cluster. For a change, a flow counts only if another state refuses it.
+//! The survey: it judges sample flows against a model of the cluster, and turns the verdicts into rows of the exposure report.
+//!
+//! To assess a change it also gets a *baseline*, the model on the other side of the change, and lists only what that one refuses.
 
 mod ports;
 mod reach;
@@ -37,7 +39,7 @@ impl SampleFlow {
 
     /// The classes of its ends on a host.
     fn ends_at(self, host: Option<PrefixOwner>) -> (EndClass, EndClass) {
-        (self.from.end_at(host), self.to.end_at(host))
+        (self.from.end_class_at(host), self.to.end_class_at(host))
     }
 }
 
@@ -48,12 +50,12 @@ pub(crate) struct SampleVerdict {
     /// `None` if no filter sees the flow.
     pub(crate) by: Option<DecidedBy>,
     /// The rules that refuse some of its requests.
-    pub(crate) checks: Vec<RequestCheck>,
+    pub(crate) request_checks: Vec<RequestCheck>,
 }
 
 impl SampleVerdict {
     pub(crate) fn unfiltered(is_open: bool) -> Self {
-        Self { is_open, by: None, checks: Vec::new() }
+        Self { is_open, by: None, request_checks: Vec::new() }
     }
 
     pub(crate) fn has_reason(&self, reasons: &[DefaultReason]) -> bool {
@@ -62,8 +64,9 @@ impl SampleVerdict {
 
     /// Whether it lets through all that another does. Rules about requests are compared, but not interpreted.
     fn covers(&self, other: &Self) -> bool {
-        let effects = |verdict: &Self| Vec::from_iter(verdict.checks.iter().map(|it| (it.action, it.requests.clone())));
-        self.is_open && (self.checks.is_empty() || effects(self) == effects(other))
+        let effects =
+            |verdict: &Self| Vec::from_iter(verdict.request_checks.iter().map(|it| (it.action, it.requests.clone())));
+        self.is_open && (self.request_checks.is_empty() || effects(self) == effects(other))
     }
 
     fn awaits_labels(&self) -> bool {
@@ -97,14 +100,21 @@ impl ClusterModel<'_> {
 
         let is_open = decision.allows() || decision.missing().is_some();
         let is_checked = is_open && filter.inspection(&tuple, last, labels) == RequestInspection::Enforced;
-        let checks = if is_checked { filter.request_checks(&tuple, last, labels) } else { Vec::new() };
-        self.at_own_node(flow, SampleVerdict { is_open, by: Some(decision.by), checks })
+        let request_checks = if is_checked { filter.request_checks(&tuple, last, labels) } else { Vec::new() };
+        self.correct_own_node_verdict(flow, SampleVerdict { is_open, by: Some(decision.by), request_checks })
     }
 
     /// Pods may call their own node. The filter grants that to this host's pods at every host, so it is corrected here.
-    fn at_own_node(&self, SampleFlow { from, to, protocol, .. }: SampleFlow, verdict: SampleVerdict) -> SampleVerdict {
-        let by_default =
-            |is_open, reasons| SampleVerdict { is_open, by: Some(DecidedBy::Default(reasons)), checks: Vec::new() };
+    fn correct_own_node_verdict(
+        &self,
+        SampleFlow { from, to, protocol, .. }: SampleFlow,
+        verdict: SampleVerdict,
+    ) -> SampleVerdict {
+        let by_default = |is_open, reasons| SampleVerdict {
+            is_open,
+            by: Some(DecidedBy::Default(reasons)),
+            request_checks: Vec::new(),
+        };
         if from.host != to.host && verdict.has_reason(&[DefaultReason::OwnNode]) {
             return by_default([ICMP, ICMPV6].contains(&protocol), DefaultReason::HostEcho);
         }
@@ -114,7 +124,7 @@ impl ClusterModel<'_> {
         let is_other_node =
             |owner| owner != PrefixOwner::Local && self.hosts[&owner].report.is_some_and(|it| it.is_node);
         let is_default =
-            matches!(verdict.by, Some(DecidedBy::Default(_))) && self.state.policy.default != DefaultPolicy::Deny;
+            matches!(verdict.by, Some(DecidedBy::Default(_))) && self.variant.policy.default != DefaultPolicy::Deny;
         if is_to_own_host && is_default && to.host.is_some_and(is_other_node) {
             return by_default(true, DefaultReason::OwnNode);
         }
@@ -128,8 +138,8 @@ impl ClusterModel<'_> {
             matches!(route, Some(overlay_dataplane::OwnerLocation::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
         };
         let is_plain_peer = |party: FlowParty| {
-            let mut plain = self.tunnels().filter(|tunnel| tunnel.is_plain);
-            matches!(party.role, FlowPartyKind::Foreign | FlowPartyKind::Spoke)
+            let mut plain = self.external_sources().filter(|source| source.is_plain);
+            matches!(party.role, FlowPartyKind::ForeignPeer | FlowPartyKind::AnnouncedPeer)
                 && plain.any(|it| it.prefix.contains(party.address))
         };
 
@@ -150,25 +160,26 @@ impl ClusterModel<'_> {
     /// Says what has decided about a flow.
     pub(crate) fn describe(&self, flow: SampleFlow, verdict: &SampleVerdict) -> Vec<String> {
         let Some(by) = verdict.by else { return Vec::new() };
-        let checks = verdict.checks.iter().filter(|check| check.requests.is_some()).map(|check| check.by.clone());
-        [describe_policy(&self.tables, &flow.tuple(), by)].into_iter().chain(checks).collect()
+        let request_checks =
+            verdict.request_checks.iter().filter(|check| check.requests.is_some()).map(|check| check.by.clone());
+        [describe_policy(&self.tables, &flow.tuple(), by)].into_iter().chain(request_checks).collect()
     }
 }
 
 /// How much a list says about one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SurveyDetail {
-    /// Its entry point into the cluster.
-    EntryPoint,
-    /// Only the containers of this host that rules open to it, each by name.
-    OwnContainers,
-    Everything,
+    /// For the list of all entry points, and for changes: what it reaches inside, without ping and DNS at hosts.
+    Inbound,
+    /// For the watcher of new entry points: only the containers of this host that rules open to it, each by name.
+    LocalContainersByRule,
+    Full,
 }
 
 /// Lists the entry points of one state of the cluster.
 pub(crate) struct ExposureSurvey<'a> {
     pub(crate) cluster: &'a ClusterModel<'a>,
-    /// Whatever is open in this state too is left out.
+    /// The model to compare with. Whatever is open there too is left out.
     pub(crate) baseline: Option<&'a ClusterModel<'a>>,
     /// Whether a flow could not be compared, because its labels are not known here.
     pub(crate) lacks_labels: Cell<bool>,
@@ -179,7 +190,7 @@ impl<'a> ExposureSurvey<'a> {
         Self { cluster, baseline: None, lacks_labels: Cell::new(false) }
     }
 
-    pub(crate) fn beyond(self, baseline: &'a ClusterModel<'a>) -> Self {
+    pub(crate) fn with_baseline(self, baseline: &'a ClusterModel<'a>) -> Self {
         Self { baseline: Some(baseline), ..self }
     }
 
@@ -188,7 +199,7 @@ impl<'a> ExposureSurvey<'a> {
         [self.cluster].into_iter().chain(self.baseline).map(|cluster| &cluster.tables.policy)
     }
 
-    /// Asks for a verdict, and closes it if the baseline lets as much through.
+    /// Judges with `judge`. A flow counts as closed if the baseline lets as much through, so only differences are listed.
     pub(crate) fn verdict(&self, judge: impl Fn(&ClusterModel<'_>) -> SampleVerdict) -> SampleVerdict {
         let verdict = judge(self.cluster);
         let Some(before) = self.baseline.filter(|_| verdict.is_open).map(judge) else { return verdict };
@@ -201,6 +212,6 @@ impl<'a> ExposureSurvey<'a> {
 
     /// Whether an address is a proxy's.
     pub(crate) fn is_proxy(&self, address: IpAddr) -> bool {
-        self.cluster.state.plan.facts.addresses.contains(&address)
+        self.cluster.variant.plan.facts.addresses.contains(&address)
     }
 }

@@ -40,7 +40,7 @@ impl ExposureWatcher {
                 it.kind == EntryPointKind::Public && it.targets.iter().any(|to| is_own(to.ip()))
             }),
         );
-        for entry_point in survey.tunnel_entry_points_in(SurveyDetail::OwnContainers) {
+        for entry_point in survey.external_entry_points_in(SurveyDetail::LocalContainersByRule) {
             entry_points.extend(
                 entry_point
                     .leads_to
@@ -61,7 +61,7 @@ impl ExposureWatcher {
 
     fn update_sites(&mut self, survey: &ExposureSurvey<'_>) -> Vec<EntryPoint> {
         let cluster = survey.cluster;
-        let (own, has_proxy) = (&cluster.context.host.config.node.name, cluster.state.plan.proxy_ports.is_some());
+        let (own, has_proxy) = (&cluster.context.host.config.node.name, cluster.variant.plan.proxy_ports.is_some());
         let mut before = self.sites.take();
         let mut sites = BTreeMap::new();
         let mut opened = Vec::new();

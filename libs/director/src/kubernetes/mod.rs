@@ -26,7 +26,7 @@ use crate::{DirectorStep, GatewayNodes, HostKind};
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member may take to answer for the first time before its endpoints are avoided.
-const FIRST_ANSWER: Duration = Duration::from_secs(5);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SavedGateway {
@@ -41,11 +41,11 @@ pub(crate) struct KubernetesManager {
     /// Whether the next update follows a predecessor, which has taken the list of changed Services.
     is_loaded: bool,
     /// The host of the chosen gateway.
-    current: Option<HostId>,
+    chosen_gateway: Option<HostId>,
     /// Until when the chosen gateway is kept although it has stopped. Gossip has it back before its data path is up again.
     awaited_until: Option<Instant>,
     /// The podCIDRs that the tables list as still on flannel.
-    pub(crate) unmoved: Option<Vec<Prefix>>,
+    pub(crate) flannel_cidrs: Option<Vec<Prefix>>,
     /// The prefixes of members that are down or have no data path, and those that the frontends were built with.
     pub(crate) down: ProtectedNetworks,
     avoided: ProtectedNetworks,
@@ -97,23 +97,23 @@ impl KubernetesManager {
         context.scheduler.mark_if(self.frontends.update(receiver.tables(), changed, node), DirectorStep::ServiceTable);
         // The overlay's own services may have to make room.
         context.scheduler.mark_if(ranges != self.frontends.ranges(), DirectorStep::Catalogue);
-        let before = std::mem::replace(&mut self.unmoved, receiver.tables().unmoved().map(<[Prefix]>::to_vec));
-        context.scheduler.mark_if(before != self.unmoved, DirectorStep::Routes);
+        let before = std::mem::replace(&mut self.flannel_cidrs, receiver.tables().unmoved().map(<[Prefix]>::to_vec));
+        context.scheduler.mark_if(before != self.flannel_cidrs, DirectorStep::Routes);
         context.scheduler.mark(&[DirectorStep::Edge]);
     }
 
     pub(crate) fn save(&self, now: Instant) -> SavedGateway {
         let awaited_for = self.awaited_until.map(|until| until.saturating_duration_since(now));
-        SavedGateway { host: self.current.map(|host| host.0), awaited_for }
+        SavedGateway { host: self.chosen_gateway.map(|host| host.0), awaited_for }
     }
 
     pub(crate) fn load(&mut self, saved: SavedGateway, now: Instant) {
-        (self.is_loaded, self.current) = (true, saved.host.map(HostId));
+        (self.is_loaded, self.chosen_gateway) = (true, saved.host.map(HostId));
         self.awaited_until = saved.awaited_for.map(|rest| now + rest.min(RESTART_TIMEOUT));
     }
 
     /// Notes the members whose endpoints a node avoids. The kubelet of such a member may still report them ready.
-    pub(crate) fn follow_members(
+    pub(crate) fn update_down_members(
         &mut self,
         context: &mut StepContext<'_>,
         members: &[MemberView],
@@ -126,10 +126,10 @@ impl KubernetesManager {
         let (unheard, awaited): (Vec<_>, Vec<_>) = members
             .iter()
             .filter(|it| it.state == MemberState::New)
-            .partition(|it| it.since + FIRST_ANSWER <= context.now);
+            .partition(|it| it.since + FIRST_ANSWER_TIMEOUT <= context.now);
         awaited
             .iter()
-            .for_each(|member| context.scheduler.mark_at(DirectorStep::Catalogue, member.since + FIRST_ANSWER));
+            .for_each(|member| context.scheduler.mark_at(DirectorStep::Catalogue, member.since + FIRST_ANSWER_TIMEOUT));
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
         let (rib, pool) = (context.gossip.rib(), &context.host_info.config.overlay.pool);
@@ -140,7 +140,7 @@ impl KubernetesManager {
     }
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.
-    pub(crate) fn follow_gateways(
+    pub(crate) fn update_gateways(
         &mut self,
         context: &mut StepContext<'_>,
         members: &[MemberView],
@@ -155,27 +155,28 @@ impl KubernetesManager {
         let all: Vec<ServiceGateway> = members.iter().filter_map(of_member).chain(this.clone()).collect();
         let reachable: BTreeSet<HostId> =
             members.iter().filter(|it| it.state.is_reachable()).map(|it| it.host).collect();
-        let current = self.current;
-        let stopped = members.iter().find(|it| Some(it.host) == current && it.down_reason == Some(DownReason::Left));
+        let chosen_gateway = self.chosen_gateway;
+        let stopped =
+            members.iter().find(|it| Some(it.host) == chosen_gateway && it.down_reason == Some(DownReason::Left));
         let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > context.now);
         self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > context.now);
         if let Some(deadline) = self.awaited_until {
             context.scheduler.mark_at(DirectorStep::Catalogue, deadline);
         }
-        let is_awaited = |host| Some(host) == current && self.awaited_until.is_some();
+        let is_awaited = |host| Some(host) == chosen_gateway && self.awaited_until.is_some();
         let answers = |host| is_awaited(host) || reachable.contains(&host) && !lost.contains(&host);
         let chosen = match HostKind::in_gossip(context.gossip) {
             HostKind::Node => None,
-            HostKind::Plain => ServiceGateway::choose(&all, own, current, answers).cloned(),
+            HostKind::Plain => ServiceGateway::choose(&all, own, chosen_gateway, answers).cloned(),
         };
-        self.current = chosen.as_ref().map(|gateway| gateway.host);
+        self.chosen_gateway = chosen.as_ref().map(|gateway| gateway.host);
         // A gateway translates by its tables, so it takes only the ranges that it has them for.
         let translated = this.iter().flat_map(|it| it.granted_parts(self.frontends.ranges())).collect();
         let next = GatewayNodes { names: all.iter().map(|it| it.name.clone()).collect(), chosen, translated };
         if next == self.gateways {
             return;
         }
-        if let Some(gateway) = next.chosen.as_ref().filter(|gateway| Some(gateway.host) != current) {
+        if let Some(gateway) = next.chosen.as_ref().filter(|gateway| Some(gateway.host) != chosen_gateway) {
             context.out.info(
                 "gateway-chosen",
                 Some(&gateway.name),

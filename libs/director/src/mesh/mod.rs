@@ -26,7 +26,7 @@ pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServic
 pub use crate::former_names::mesh::*;
 
 /// How long a port that has left the mesh still serves its connections. The proxy closes idle ones sooner.
-const ENDING_MS: u64 = 90_000;
+const DRAIN_MS: u64 = 90_000;
 /// How long tickets still lead to an instance that no rule names. The proxy hears of a change after the packet path does.
 const LINGER_MS: u64 = 10_000;
 /// The most instances. Each needs a port of the tickets, and a search for a free one has to stay short.
@@ -102,7 +102,7 @@ impl MeshPlanner {
         for (key, mut known) in before {
             known.service.is_ending = true;
             let is_free = addresses(&known.service).all(|at| !taken.contains(&at));
-            if now_ms < *known.ends_ms.get_or_insert(now_ms + ENDING_MS) && is_free {
+            if now_ms < *known.ends_ms.get_or_insert(now_ms + DRAIN_MS) && is_free {
                 for key in &known.service.pools {
                     pools.entry(key.clone()).or_insert_with(|| self.pools.get(key).cloned().unwrap_or_default());
                 }
@@ -141,7 +141,7 @@ impl MeshPlanner {
         let mut used: BTreeSet<u16> = self.numbers.values().copied().collect();
         for instance in &all {
             if self.numbers.len() < MAX_INSTANCES && !self.numbers.contains_key(instance) {
-                let first = scatter(*instance);
+                let first = hash_address(*instance);
                 let free = (0..=u16::MAX).map(|step| first.wrapping_add(step)).find(|it| *it != 0 && used.insert(*it));
                 self.numbers.extend(free.map(|number| (*instance, number)));
             }
@@ -154,7 +154,7 @@ fn addresses(service: &MeshService) -> impl Iterator<Item = SocketAddr> {
     service.addresses.iter().map(|address| SocketAddr::new(*address, service.port))
 }
 
-fn scatter(instance: SocketAddr) -> u16 {
+fn hash_address(instance: SocketAddr) -> u16 {
     let bits = match instance.ip() {
         IpAddr::V4(address) => u64::from(address.to_bits()),
         IpAddr::V6(address) => (address.to_bits() >> 64) as u64 ^ (address.to_bits() as u64).rotate_left(24),

@@ -35,11 +35,11 @@ fn port_that_leaves_the_mesh_serves_its_connections_until_another_service_gets_i
     planner.plan(switched("api", &["10.42.1.5:80"]), 0);
     let ending = planner.plan(MeshedPorts::default(), 1);
     assert!(ending.services[0].is_ending && !ending.ways.ports[0].is_open && ending.list.is_empty());
-    assert_eq!((ending.pools["api"].len(), ending.due_ms), (1, Some(1 + ENDING_MS)));
+    assert_eq!((ending.pools["api"].len(), ending.due_ms), (1, Some(1 + DRAIN_MS)));
     let names: Vec<String> = planner.plan(switched("other", &[]), 2).services.into_iter().map(|it| it.name).collect();
     assert_eq!(names, ["other"]);
     planner.plan(MeshedPorts::default(), 3);
-    assert!(planner.plan(MeshedPorts::default(), 3 + ENDING_MS).services.is_empty());
+    assert!(planner.plan(MeshedPorts::default(), 3 + DRAIN_MS).services.is_empty());
 }
 
 #[test]

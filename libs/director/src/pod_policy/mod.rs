@@ -72,12 +72,12 @@ struct NodeEntryPoints {
 enum PodPolicyChange {
     None,
     /// They know other pods, and decide the same.
-    Knowledge,
+    PodsOnly,
     Decisions,
 }
 
 impl PodPolicyInputs {
-    fn is_same_here(&self, other: &Self) -> bool {
+    fn has_same_local_inputs(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.policies, &other.policies)
             && (&self.own, &self.own_prefixes) == (&other.own, &other.own_prefixes)
     }
@@ -87,7 +87,7 @@ impl PodPolicyInputs {
     }
 
     /// Whether its pod policies let everything pass, as if there were none.
-    fn is_open(&self) -> bool {
+    fn allows_everything(&self) -> bool {
         self.policies.is_empty() && self.own.awaited.is_empty()
     }
 }
@@ -100,16 +100,16 @@ fn difference(
 ) -> PodPolicyChange {
     match (old, new) {
         (None, None) => PodPolicyChange::None,
-        (Some(old), Some(new)) if old.is_same_here(new) => {
+        (Some(old), Some(new)) if old.has_same_local_inputs(new) => {
             if remote == RemotePodChange::Same && old.node_prefixes == new.node_prefixes {
                 PodPolicyChange::None
             } else if new.needs_remote_pods() {
                 PodPolicyChange::Decisions
             } else {
-                PodPolicyChange::Knowledge
+                PodPolicyChange::PodsOnly
             }
         }
-        _ if old.into_iter().chain(new).all(PodPolicyInputs::is_open) => PodPolicyChange::Knowledge,
+        _ if old.into_iter().chain(new).all(PodPolicyInputs::allows_everything) => PodPolicyChange::PodsOnly,
         _ => PodPolicyChange::Decisions,
     }
 }
@@ -169,7 +169,7 @@ impl PodPolicyManager {
     }
 
     /// Adds the pod policies to rules that are only tried.
-    pub(crate) fn added_to(&self, context: &StepContext<'_>, rules: HostPolicy) -> HostPolicy {
+    pub(crate) fn candidate_host_policy(&self, context: &StepContext<'_>, rules: HostPolicy) -> HostPolicy {
         add_pod_policy(rules, self.current().as_deref(), &node_entry_points(context))
     }
 
@@ -200,7 +200,7 @@ impl PodPolicyManager {
         if difference == PodPolicyChange::None {
             return difference;
         }
-        if !self.inputs().zip(inputs.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
+        if !self.inputs().zip(inputs.as_ref()).is_some_and(|(old, new)| old.has_same_local_inputs(new)) {
             self.kernel.combined = None;
         }
         let mut counts = (0, 0);
@@ -321,8 +321,8 @@ mod tests {
     #[test]
     fn remote_pods_move_the_revision_only_if_a_rule_selects_pods() {
         let after = |policies, remote| difference(Some(&inputs(&policies)), Some(&inputs(&policies)), remote);
-        assert_eq!(after(Arc::default(), RemotePodChange::Changed), PodPolicyChange::Knowledge);
-        assert_eq!(after(allowing(PolicyPeer::Anyone), RemotePodChange::Changed), PodPolicyChange::Knowledge);
+        assert_eq!(after(Arc::default(), RemotePodChange::Changed), PodPolicyChange::PodsOnly);
+        assert_eq!(after(allowing(PolicyPeer::Anyone), RemotePodChange::Changed), PodPolicyChange::PodsOnly);
         assert_eq!(after(allowing(PolicyPeer::Pods(all_pods())), RemotePodChange::Changed), PodPolicyChange::Decisions);
         assert_eq!(after(allowing(PolicyPeer::Pods(all_pods())), RemotePodChange::Same), PodPolicyChange::None);
     }
@@ -336,7 +336,7 @@ mod tests {
         let recompiled = inputs(&Arc::default());
         assert_eq!(
             [between(None, Some(&open)), between(Some(&open), Some(&recompiled))],
-            [PodPolicyChange::Knowledge; 2]
+            [PodPolicyChange::PodsOnly; 2]
         );
         for other in [&closed, &waiting] {
             let all =

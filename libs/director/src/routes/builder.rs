@@ -78,7 +78,7 @@ pub(super) fn build(
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = RouteBuilder {
         host_info,
-        tickets: context.inputs.mesh.ranges().collect(),
+        ticket_ranges: context.inputs.mesh.ranges().collect(),
         host,
         out: context.out,
         config,
@@ -93,7 +93,7 @@ pub(super) fn build(
         spokes: Vec::new(),
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
         may_redirect: config.overlay.offload && config.may_send_plain() && !host.has_ipsec_policies(),
-        untested: sending_where_untested(host.peers(), members),
+        default_send_mode: default_send_mode(host.peers(), members),
         aes: host.aes(),
         now: context.now,
     };
@@ -106,7 +106,7 @@ pub(super) fn build(
     for (name, device) in devices.served_here() {
         builder.device(name, device);
     }
-    let sending = if config.overlay.udp_segmentation { builder.untested } else { SendMode::OneByOne };
+    let sending = if config.overlay.udp_segmentation { builder.default_send_mode } else { SendMode::OneByOne };
     let mut built = builder.finish(&rib, kubernetes, members);
     let limit = u64::from(config.relay.rate) * 1_000_000 / 8;
     built.snapshot.relaying = RelaySnapshot { table: context.gossip.relay_table(), limit, sending };
@@ -130,9 +130,10 @@ fn collect_key_owners<'a>(
     KeyOwners::with_proofs(foreign, members, |host| gossip.has_proven_key(host))
 }
 
-/// Runs are spoiled by this host's kernel or card, so paths that were not probed follow the majority of those that were. One member
+/// Batches (`UDP_SEGMENT`) are corrupted by this host's kernel or card,
+/// so paths that were not probed follow the majority of those that were. One member
 /// cannot outvote the others.
-fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> SendMode {
+fn default_send_mode(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> SendMode {
     let peers = members.iter().filter_map(|member| peer_table.member(member.view.host));
     let found: Vec<RunDelivery> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
     let count = |runs: RunDelivery| found.iter().filter(|found| **found == runs).count();
@@ -142,7 +143,7 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
 struct RouteBuilder<'a> {
     host_info: &'a LocalHostInfo,
     /// The ranges of the mesh's tickets, which are this host's.
-    tickets: Vec<Prefix>,
+    ticket_ranges: Vec<Prefix>,
     host: &'a dyn DirectorHost,
     out: &'a mut DirectorOutputs,
     config: &'a Config,
@@ -159,7 +160,7 @@ struct RouteBuilder<'a> {
     /// Whether plain packets may go past the kernel's output.
     may_redirect: bool,
     /// How datagrams leave on paths that were not probed.
-    untested: SendMode,
+    default_send_mode: SendMode,
     aes: Option<LocalParty>,
     now: Instant,
 }
@@ -333,7 +334,7 @@ impl RouteBuilder<'_> {
             // A raw socket sends one by one whatever this says.
             _ if !is_wireguard => SendMode::InRuns,
             _ if !has_runs => SendMode::OneByOne,
-            RunDelivery::Untested => self.untested,
+            RunDelivery::Untested => self.default_send_mode,
             RunDelivery::Intact => SendMode::InRuns,
             RunDelivery::Spoiled => SendMode::OneByOne,
         };
@@ -400,16 +401,18 @@ impl RouteBuilder<'_> {
         }
         routes.extend(gateways.translated.iter().map(|range| (*range, OwnerLocation::Local)));
         let views = members.iter().map(|member| member.view);
-        let unmoved =
-            kubernetes.unmoved.as_ref().map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
+        let unmoved = kubernetes
+            .flannel_cidrs
+            .as_ref()
+            .map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
         if let Some(unmoved) = &unmoved {
             let of_flannel: ProtectedNetworks = unmoved.iter().copied().collect();
             routes.retain(|(prefix, _)| !of_flannel.covers(prefix));
             routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, OwnerLocation::Local)));
         }
-        for tickets in &self.tickets {
-            routes.retain(|(prefix, _)| !tickets.covers(prefix));
-            routes.push((*tickets, OwnerLocation::Local));
+        for ticket_ranges in &self.ticket_ranges {
+            routes.retain(|(prefix, _)| !ticket_ranges.covers(prefix));
+            routes.push((*ticket_ranges, OwnerLocation::Local));
         }
         let owners = Fib::build(routes);
         // A member's host address counts only if the member owns it.
@@ -453,7 +456,7 @@ impl RouteBuilder<'_> {
                     (path, info)
                 }
                 // Removed from the configuration: it keeps its index and nothing else.
-                _ => gone(peer, self.host_info.mtu),
+                _ => removed_peer(peer, self.host_info.mtu),
             };
             snapshot.peers.push(path);
             snapshot.tables.peers.push(info);
@@ -506,7 +509,7 @@ fn current_endpoint(peer: &TunnelPeer, configured: Option<SocketAddr>) -> Option
     Some(to)
 }
 
-fn gone(peer: Arc<TunnelPeer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
+fn removed_peer(peer: Arc<TunnelPeer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
     // When it comes back it is new, as a tunnel device that was deleted and made again. No packet waits for it, and no answer of
     // its is late.
     *peer.state.lock() = PeerState::default();
@@ -537,7 +540,7 @@ mod tests {
         let peers = [("h1", None), ("h2", Some("h2")), ("h1", Some("h1")), ("h3", None), ("old", Some("new"))];
         for (index, (first, now)) in (0u32..).zip(peers) {
             let peer = peer(index, first);
-            let (path, mut info) = gone(Arc::clone(&peer), Mtu::ETHERNET);
+            let (path, mut info) = removed_peer(Arc::clone(&peer), Mtu::ETHERNET);
             if let Some(now) = now {
                 info.name = now.to_owned();
                 snapshot.by_receiver.insert(peer.receiver, peer.index);
@@ -571,7 +574,7 @@ mod tests {
         peer.probes.lock().send(now);
         assert!(peer.probes.lock().is_late(later));
         peer.state.lock().queue_pending(&[0; 20], later);
-        drop(gone(Arc::clone(&peer), Mtu::ETHERNET));
+        drop(removed_peer(Arc::clone(&peer), Mtu::ETHERNET));
         assert!(!peer.probes.lock().is_late(later));
         assert_eq!(peer.state.lock().pop_pending(), None);
     }

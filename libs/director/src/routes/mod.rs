@@ -87,17 +87,17 @@ impl RouteManager {
         let BuiltRoutes { mut snapshot, plain, learned, hosts } =
             builder::build(context, &member_inputs(context, &members), &devices, kubernetes);
         self.memory.update(context, &members, policy, &services.watched.catalogue);
-        let withheld = self.memory.withheld(context, &members);
+        let withheld = self.memory.withheld_names(context, &members);
         let gossip = &*context.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
         let HostBoundary { published, protected, addresses, .. } = context.inputs.openings.clone();
         let names = PolicyNames::new(config, known)
-            .without(&protected, config)
+            .without_protected(&protected, config)
             .with_containers(policy, &context.inputs.containers)
-            .remembering(Arc::clone(&self.memory.current))
-            .withholding(withheld.clone());
+            .with_name_memory(Arc::clone(&self.memory.current))
+            .with_withheld_names(withheld.clone());
         let served = ServedPorts::new(services.served.clone(), policy, &names);
         self.host_policy = host_policy(config, policy, &names, &served, &context.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| KubernetesNode { pods: config.node.prefixes.clone(), addresses });

@@ -42,7 +42,7 @@ impl ShadowFeed {
             self.rules = text.parse().ok().map(Arc::new);
         }
 
-        let set = self.extended.of(self.rules.clone()?, proxy_rules);
+        let set = self.extended.with_proxy_rules(self.rules.clone()?, proxy_rules);
         let policy = before.map_or(&CompiledPolicy::default(), |it| &it.policy).recompile(&set, names);
         Some(CompiledShadow {
             revision,

@@ -78,13 +78,13 @@ impl CatalogueManager {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
             context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), DirectorStep::Catalogue);
         }
-        if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
+        if affects_catalogue(event) || matches!(event, GossipEvent::PathChanged { .. }) {
             context.scheduler.mark_at(DirectorStep::Catalogue, context.now + DEBOUNCE);
         }
     }
 
     /// Notes a member's round trip. Returns whether the catalogue depends on the change.
-    pub(crate) fn measure(&mut self, host: HostId, round_trip: Duration) -> bool {
+    pub(crate) fn record_round_trip(&mut self, host: HostId, round_trip: Duration) -> bool {
         let distance = HostDistance::measured(round_trip, self.distances.get(&host).copied());
         self.distances.insert(host, distance) != Some(distance) && prefers_near(&self.watched.catalogue)
     }
@@ -102,8 +102,8 @@ impl CatalogueManager {
         let restarting = || members.iter().filter(|member| is_restarting(member, now));
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
         context.scheduler.mark_if(before != self.restarting, DirectorStep::Zone);
-        kubernetes.follow_gateways(context, &members, &self.lost);
-        kubernetes.follow_members(context, &members, &self.lost);
+        kubernetes.update_gateways(context, &members, &self.lost);
+        kubernetes.update_down_members(context, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
 
         let own_versions = self.refresh_definitions(context, &members);
@@ -124,7 +124,7 @@ impl CatalogueManager {
             catalogue.distances =
                 members.iter().filter_map(|it| Some((it.name.as_str().into(), distance(it)?))).collect();
         }
-        self.balance(context, &catalogue, &ranges);
+        self.build_table(context, &catalogue, &ranges);
 
         // The proxies learn from the catalogue which instances the packet path has given up or avoids.
         let balancer_ms = context.host.balancer_ms(now);
@@ -144,9 +144,10 @@ impl CatalogueManager {
             context.out.service_problems = Some(problems);
         }
         if let Some(next) = self.watched.next(catalogue) {
-            context
-                .scheduler
-                .mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), DirectorStep::Routes);
+            context.scheduler.mark_if(
+                named_instances_changed(policy, &self.watched.catalogue, &next.catalogue),
+                DirectorStep::Routes,
+            );
             context.scheduler.mark(&[DirectorStep::Zone]);
             context.out.catalogue = Some(next.clone());
             self.watched = next;
@@ -194,7 +195,7 @@ impl CatalogueManager {
         services
     }
 
-    fn balance(&mut self, context: &mut StepContext<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
+    fn build_table(&mut self, context: &mut StepContext<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
         let (networks, node) = (context.gossip.networks(), &context.host_info.config.node);
         let is_own = |block: &Prefix| node.prefixes.iter().any(|prefix| prefix.covers(block));
         let bridged = networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge);
@@ -300,7 +301,7 @@ pub(crate) fn is_restarting(member: &MemberView, now: Instant) -> bool {
 }
 
 /// Whether an event may change the catalogue.
-fn concerns(event: &GossipEvent) -> bool {
+fn affects_catalogue(event: &GossipEvent) -> bool {
     match event {
         GossipEvent::RecordChanged { key } => {
             matches!(
@@ -327,7 +328,7 @@ fn concerns(event: &GossipEvent) -> bool {
 }
 
 /// Whether a service that a rule names has other instances.
-fn has_moved(policy: &PolicySet, before: &Catalogue, now: &Catalogue) -> bool {
+fn named_instances_changed(policy: &PolicySet, before: &Catalogue, now: &Catalogue) -> bool {
     let selectors = policy.rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
     let named = selectors.filter_map(|selector| if let Selector::Service(name) = selector { Some(name) } else { None });
     let addresses = |catalogue: &Catalogue, name: &str| {

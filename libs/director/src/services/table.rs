@@ -111,7 +111,7 @@ impl TableBuilder {
         let (mut backends, mut counts) = (HashMap::new(), HashMap::new());
         for service in input.catalogue.services.values() {
             // Sites also lead to services without a virtual address.
-            self.keep(service, input.now_ms, &mut backends);
+            self.carry_over_backends(service, input.now_ms, &mut backends);
             if service.vips.is_empty() {
                 continue;
             }
@@ -156,7 +156,12 @@ impl TableBuilder {
     }
 
     /// Carries over what is known of a service's backends.
-    fn keep(&mut self, service: &CatalogueService, now_ms: u64, to: &mut HashMap<BackendKey, TrackedBackend>) {
+    fn carry_over_backends(
+        &mut self,
+        service: &CatalogueService,
+        now_ms: u64,
+        to: &mut HashMap<BackendKey, TrackedBackend>,
+    ) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {

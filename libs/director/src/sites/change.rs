@@ -18,7 +18,7 @@ use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
 use super::definitions::SiteOutline;
-use super::proxies::lacks_lists;
+use super::proxies::lacks_visitor_lists;
 use super::{KINDS, SiteContext, exposure, weak_hashes};
 use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
@@ -52,7 +52,7 @@ pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
 
     let mut review = reviewer.review;
     if review.faults.is_empty() {
-        exposure::check_closures(proposal, &mut review);
+        exposure::check_closed_rules(proposal, &mut review);
     }
     older_hosts::check(proposal, &here.view.members, &mut review);
     if review.edits.is_empty() {
@@ -166,7 +166,8 @@ impl<'a> SiteReviewer<'a> {
     fn check_proxies_know_lists(&self) -> Result<(), ValidationError> {
         let proxies = self.proposal.outcome(DefinitionKind::PROXY).into_values().flat_map(ProxyDefinition::parse);
         let hosts: BTreeSet<String> = proxies.flat_map(|proxy| proxy.hosts).collect();
-        let older = self.here.view.members.iter().filter(|member| lacks_lists(member) && hosts.contains(&member.name));
+        let older =
+            self.here.view.members.iter().filter(|member| lacks_visitor_lists(member) && hosts.contains(&member.name));
         let older = first_names(older.map(|member| &member.name));
         if older.is_empty() {
             return Ok(());

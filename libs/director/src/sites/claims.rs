@@ -1,6 +1,6 @@
-//! The names that containers claim with a label, and who holds each.
+//! The names that containers claim with a label, and the service that owns each.
 //!
-//! A claim counts only under a delegation that names its host, and never against a defined site.
+//! A claim counts only under a delegation (an administrator's permission) that names its host, and never against a defined site.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,7 @@ pub(super) struct SiteClaims {
     pub(super) starting: BTreeMap<String, ClaimedName>,
     pub(super) refused: Vec<RefusedSiteClaim>,
     /// The guards that labels have put on whole names, now or earlier.
-    pub(super) kept: BTreeMap<String, ClaimOptions>,
+    pub(super) kept_guards: BTreeMap<String, ClaimOptions>,
     /// Those of these names that a defined site has, each with that site.
     pub(super) displaced: BTreeMap<String, String>,
     /// A warning for each name that keeps a guard which no running label asks for.
@@ -159,7 +159,7 @@ pub(super) fn assign(
         .0
         .retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| conflicting_site(name, pattern).is_none()));
     if here.has_heard_members {
-        owners.follow(&valid, proxies, here);
+        owners.update(&valid, proxies, here);
     }
 
     let nobody = ClaimsByService::new();
@@ -172,7 +172,7 @@ pub(super) fn assign(
 
         if let Some(owner) = owners.0.get_mut(&name) {
             if here.has_heard_members {
-                name_claims.follow(owner, proxies, here);
+                name_claims.update_owners(owner, proxies, here);
             }
             let claim = claim(owner);
             claims.refuse_losers(&name_claims, owner, &claim.paths);

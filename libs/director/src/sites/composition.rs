@@ -1,4 +1,4 @@
-//! The sites that labels or shared settings shape, and the instances behind each of their targets.
+//! Composes a site from its *recipe* (definition, container labels and shared settings), and finds the instances of its targets.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -28,19 +28,23 @@ pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, dom
     let defined = defined.chain(displaced).map(|(name, site)| (name, site, Vec::new()));
     let claimed = claims.held.iter().chain(&claims.starting).filter_map(|(name, claim)| {
         let delegation = definitions.delegations.get(&claim.delegation)?;
-        Some((name, delegation, parts(claim, delegation)))
+        Some((name, delegation, claimed_parts(claim, delegation)))
     });
 
     let mut composed = BTreeMap::new();
-    for (name, definition, parts) in claimed.chain(defined) {
+    for (name, definition, claimed_parts) in claimed.chain(defined) {
         let is_inner = is_below(name, domain);
         let base = definition.base.clone().with_sets_of(proxies.clone(), is_inner, &definitions.sets);
-        let kept = claims.kept.get(name).filter(|kept| **kept != ClaimOptions::default());
-        if parts.is_empty() && base.settings.is_empty() && kept.is_none() && definitions.sites.contains_key(name) {
+        let kept = claims.kept_guards.get(name).filter(|kept| **kept != ClaimOptions::default());
+        if claimed_parts.is_empty()
+            && base.settings.is_empty()
+            && kept.is_none()
+            && definitions.sites.contains_key(name)
+        {
             continue;
         }
 
-        let mut recipe = SiteRecipe::new(name, base, parts, &definitions.sets);
+        let mut recipe = SiteRecipe::new(name, base, claimed_parts, &definitions.sets);
         recipe.is_inner = is_inner;
         if let Some(kept) = kept {
             recipe.keep(kept, &definitions.sets);
@@ -48,7 +52,8 @@ pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, dom
 
         let known = definitions.composed.remove(name).filter(|known| known.recipe == recipe);
         let outline = known.unwrap_or_else(|| {
-            let outline = plain(&recipe).filter(|_| kept.is_none()).unwrap_or_else(|| SiteOutline::compose(&recipe));
+            let outline =
+                plain_outline(&recipe).filter(|_| kept.is_none()).unwrap_or_else(|| SiteOutline::compose(&recipe));
             Arc::new(SiteOutline { recipe, own_targets: definition.targets.clone(), ..outline })
         });
         composed.insert(name.clone(), outline);
@@ -57,7 +62,7 @@ pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, dom
 }
 
 /// A claim of nothing but a name keeps the delegation's rules as they were written.
-fn plain(recipe: &SiteRecipe) -> Option<SiteOutline> {
+fn plain_outline(recipe: &SiteRecipe) -> Option<SiteOutline> {
     let [part] = &recipe.parts[..] else { return None };
     if !part.path.is_empty() || part.options != ClaimOptions::default() || !recipe.base.settings.is_empty() {
         return None;
@@ -67,7 +72,7 @@ fn plain(recipe: &SiteRecipe) -> Option<SiteOutline> {
     SiteOutline::parse(&recipe.name, &text).ok()
 }
 
-fn parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<ClaimedPart> {
+fn claimed_parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<ClaimedPart> {
     let part = |claimed: &ClaimedPath| ClaimedPart {
         path: claimed.path.clone(),
         to: target_of(claim, claimed),
@@ -105,7 +110,7 @@ pub(super) fn pool(
     let among = |target: &RuleTarget, scope, is_selected: &dyn Fn(&ServiceMember) -> bool| {
         let is_trusted = |member: &ServiceMember| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
         let scope = of_sets.first().copied().unwrap_or(scope);
-        SitePool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
+        SitePool::from_subset(here.catalogue, target, scope, &here.config.node.name, |member| {
             is_selected(member) && is_trusted(member)
         })
     };

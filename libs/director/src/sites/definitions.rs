@@ -1,5 +1,5 @@
-//! The active definitions, each parsed once. If this release cannot read one, it may have a guard that the previous
-//! version lacks, so its site is closed. Only the settings of proxies stay as they were.
+//! The active definitions, each parsed once. If this release cannot read one, it may have a restriction that the previous
+//! version lacks, so its site is closed: it serves no requests. Only the settings of proxies stay as they were.
 //! A set of settings is the exception: the sites that name it are closed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,13 +45,13 @@ pub(super) struct SiteOutline {
     pub(super) protection: BTreeMap<RuleTarget, ProtectionLevel>,
     /// For a definition, its keys.
     pub(super) base: BaseDefinition,
-    /// For a composed site, its ingredients.
+    /// For a composed site, the inputs that it was made from.
     pub(super) recipe: SiteRecipe,
     /// The targets of a composed site's own definition.
     pub(super) own_targets: BTreeSet<RuleTarget>,
     pub(super) origins: Vec<RuleOrigin>,
     /// The faults that close rules, each with the shortest of their paths.
-    pub(super) closures: Vec<(String, ClosedReason)>,
+    pub(super) closed_rules: Vec<(String, ClosedReason)>,
 }
 
 /// How far a rule keeps strangers out.
@@ -102,21 +102,21 @@ impl SiteOutline {
     pub(super) fn compose(recipe: &SiteRecipe) -> Self {
         let ComposedSite { text, site, origins } = compose(recipe);
 
-        let mut closures = Vec::new();
+        let mut closed_rules = Vec::new();
         for (rule, origin) in site.rules.iter().zip(&origins) {
             let path = rule.exact.as_ref().map_or(rule.prefix(), |exact| &exact.0);
-            closures.extend(
+            closed_rules.extend(
                 origin.closure.clone().filter(ClosedReason::is_fault).map(|closure| (path.to_owned(), closure)),
             );
         }
-        closures.sort_by_cached_key(|(path, closure)| (closure.to_string(), path.len()));
-        closures.dedup_by(|(_, one), (_, other)| one == other);
+        closed_rules.sort_by_cached_key(|(path, closure)| (closure.to_string(), path.len()));
+        closed_rules.dedup_by(|(_, one), (_, other)| one == other);
 
         let origins = origins.into_iter().map(|origin| RuleOrigin {
             settings: origin.settings,
             closed: origin.closure.map(|closure| closure.to_string()),
         });
-        Self { closures, origins: origins.collect(), ..Self::of(&text, site) }
+        Self { closed_rules, origins: origins.collect(), ..Self::of(&text, site) }
     }
 
     /// The definition without the keys that only the daemon knows.
@@ -194,7 +194,7 @@ pub(super) struct SiteDefinitions {
     pub(super) composed: BTreeMap<String, Arc<SiteOutline>>,
     pub(super) lacking_guards: Vec<MissingGuards>,
     /// The definitions that cannot be read.
-    pub(super) faults: Vec<(DefinitionId, ValidationError)>,
+    pub(super) unreadable: Vec<(DefinitionId, ValidationError)>,
     /// The ends of the sites' trials.
     pub(super) trials: BTreeMap<String, u64>,
     /// The snapshot that they were read from.
@@ -223,17 +223,19 @@ impl SiteDefinitions {
             let read = match (*kind, key_named(*kind, name)) {
                 (_, Err(fault)) => Err(fault),
                 (DefinitionKind::SITE, _) => {
-                    carry((&mut before.sites, &mut self.sites), name, is_same, || SiteOutline::parse(name, text))
+                    reuse_or_parse((&mut before.sites, &mut self.sites), name, is_same, || {
+                        SiteOutline::parse(name, text)
+                    })
                 }
                 (DefinitionKind::DELEGATION, _) => {
-                    carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
+                    reuse_or_parse((&mut before.delegations, &mut self.delegations), name, is_same, || {
                         SiteOutline::parse_delegation(text)
                     })
                 }
                 (DefinitionKind::SERVICE_RULES, _) => {
                     let (maps, parse) =
                         ((&mut before.mesh.services, &mut self.mesh.services), || ServiceOutline::parse(name, text));
-                    carry(maps, name, |known| known.text == text, parse)
+                    reuse_or_parse(maps, name, |known| known.text == text, parse)
                 }
                 (DefinitionKind::SETTINGS, _) => {
                     self.sets.insert(name.clone(), SettingSet::parse(name, text).map(Arc::new));
@@ -245,12 +247,12 @@ impl SiteDefinitions {
                 }
                 _ => {
                     let parse = || Ok((text.to_owned(), ProxyDefinition::parse(text)?));
-                    carry((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
+                    reuse_or_parse((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
                 }
             };
             if let Err(fault) = read {
                 self.close(*kind, name, text);
-                self.faults.push((entry.key().clone(), fault));
+                self.unreadable.push((entry.key().clone(), fault));
             }
         }
 
@@ -322,7 +324,7 @@ impl SiteDefinitions {
 type ParsedByName<T> = BTreeMap<String, Arc<T>>;
 
 /// Moves a definition from one map to the next, and parses it only if it has changed.
-fn carry<T>(
+fn reuse_or_parse<T>(
     (before, next): (&mut ParsedByName<T>, &mut ParsedByName<T>),
     name: &str,
     is_same: impl Fn(&T) -> bool,

@@ -1,4 +1,4 @@
-//! The confinement of devices at proxies.
+//! Restricts devices (laptops and phones with a tunnel) at proxies to the instances that the policy lets them call.
 //!
 //! Instances see a proxy's address, so the packet filter cannot keep a device from the sites of other networks. The proxy does: it gets
 //! the instances that each device may call directly, and reports which devices it knows. The filter lets only those reach it.
@@ -47,7 +47,7 @@ pub(super) fn refusals<'a>(
                 name: name.to_owned(),
                 addresses: device.addresses.clone(),
                 service: service.clone(),
-                instance: call(&device.addresses, instance)
+                instance: judged_flow(&device.addresses, instance)
                     .map_or(instance, |tuple| (tuple.dst, tuple.dst_port).into()),
                 why: refusal.describe(tables),
             });
@@ -57,26 +57,29 @@ pub(super) fn refusals<'a>(
 }
 
 /// Builds the table of the proxy with these addresses.
-pub(super) fn groups(tables: &PacketTables, pools: &InstancePools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
+pub(super) fn device_groups(tables: &PacketTables, pools: &InstancePools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
     let instances: BTreeSet<SocketAddr> = pools.values().flatten().map(|instance| instance.address).collect();
 
-    let mut groups: BTreeMap<BTreeSet<SocketAddr>, DeviceGroup> = BTreeMap::new();
+    let mut device_groups: BTreeMap<BTreeSet<SocketAddr>, DeviceGroup> = BTreeMap::new();
     for device in by_name(tables).into_values() {
         let allowed = instances.iter().copied().filter(|instance| device.check(tables, *instance, proxy).is_ok());
-        let group = groups.entry(allowed.collect()).or_default();
+        let group = device_groups.entry(allowed.collect()).or_default();
         group.addresses.extend(device.addresses);
         group.fingerprints.push(device.fingerprint);
     }
-    groups.into_iter().map(|(instances, group)| DeviceGroup { instances, ..group }).collect()
+    device_groups.into_iter().map(|(instances, group)| DeviceGroup { instances, ..group }).collect()
 }
 
 /// Lists the overlay's ports that serve sites, each with the fingerprints that its proxy has reported.
-pub(super) fn confirmed(proxies: &[PlannedProxy], here: &SiteContext<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
-    let mut confirmed = BTreeMap::new();
+pub(super) fn confirmed_devices(
+    proxies: &[PlannedProxy],
+    here: &SiteContext<'_>,
+) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
+    let mut confirmed_devices = BTreeMap::new();
     for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let mut add = |addresses: &[IpAddr], ports: [u16; 2]| {
             for address in addresses {
-                confirmed
+                confirmed_devices
                     .extend(ports.map(|port| (SocketAddr::new(*address, port), host.presence.state.devices.clone())));
             }
         };
@@ -91,7 +94,7 @@ pub(super) fn confirmed(proxies: &[PlannedProxy], here: &SiteContext<'_>) -> BTr
             add(&addresses, proxy.definition.ports);
         }
     }
-    confirmed
+    confirmed_devices
 }
 
 #[derive(Default)]
@@ -133,12 +136,13 @@ impl DeviceClient {
         instance: SocketAddr,
         proxy: &[IpAddr],
     ) -> Result<(), DeviceRefusal> {
-        let direct = match call(&self.addresses, instance) {
+        let direct = match judged_flow(&self.addresses, instance) {
             Some(direct) => direct,
             // The proxy changes the family, and rules that name both ends still have to match.
-            None if self.is_listed => {
-                FlowTuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(DeviceRefusal::Family)? }
-            }
+            None if self.is_listed => FlowTuple {
+                src: self.addresses[0],
+                ..judged_flow(&[instance.ip()], instance).ok_or(DeviceRefusal::Family)?
+            },
             None => return Err(DeviceRefusal::Family),
         };
         // This host ignores labels over its plain links, which a direct call may not use.
@@ -152,11 +156,11 @@ impl DeviceClient {
         // The instance's host judges the requests as the proxy's.
         let with_labels = tables.policy.inspection(&direct, ends, LabelUse::Count);
         if tables.inspection(&direct).max(with_labels) == RequestInspection::Enforced {
-            let proxied = call(proxy, instance).ok_or(DeviceRefusal::Requests)?;
-            let of_proxy = limits(tables.request_checks(&proxied));
+            let proxied = judged_flow(proxy, instance).ok_or(DeviceRefusal::Requests)?;
+            let of_proxy = effective_checks(tables.request_checks(&proxied));
             let of_device =
                 [tables.request_checks(&direct), tables.policy.request_checks(&direct, ends, LabelUse::Count)];
-            if of_device.into_iter().any(|checks| limits(checks) != of_proxy) {
+            if of_device.into_iter().any(|checks| effective_checks(checks) != of_proxy) {
                 return Err(DeviceRefusal::Requests);
             }
         }
@@ -184,7 +188,7 @@ fn is_overridden_by_list(refusal: FilterDecision) -> bool {
 }
 
 /// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.
-pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<FlowTuple> {
+pub(super) fn judged_flow(from: &[IpAddr], mut to: SocketAddr) -> Option<FlowTuple> {
     if to.ip().is_loopback() {
         let has_ipv4 = from.iter().any(IpAddr::is_ipv4);
         to.set_ip(if has_ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
@@ -195,7 +199,7 @@ pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<FlowTuple> {
 }
 
 /// The checks of a connection's requests, without a last one that allows the rest.
-fn limits(mut checks: Vec<RequestCheck>) -> Vec<RequestCheck> {
+fn effective_checks(mut checks: Vec<RequestCheck>) -> Vec<RequestCheck> {
     checks.pop_if(|check| check.requests.is_none() && check.action == FilterAction::Allow);
     checks
 }

@@ -1,4 +1,4 @@
-//! The guards that a name has once its sets are added, before or after a change.
+//! Works out a name's guards (settings that keep clients out) with its shared settings added, before or after a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl<'a> DefinitionTexts<'a> {
     }
 
     /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-    pub(super) fn in_charge(&self, key: &DefinitionId) -> Option<(DefinitionId, Result<Site, ClosedReason>)> {
+    pub(super) fn serving_definition(&self, key: &DefinitionId) -> Option<(DefinitionId, Result<Site, ClosedReason>)> {
         let (name, text) = (&key.name, (self.text_of)(key));
         let site = match key.kind {
             DefinitionKind::SERVICE_RULES => ServiceRules::parse(name, text.unwrap_or("{}")).ok()?.site,
@@ -63,7 +63,7 @@ impl<'a> DefinitionTexts<'a> {
             DefinitionKind::SITE | DefinitionKind::DELEGATION => {
                 let other =
                     if key.kind == DefinitionKind::SITE { DefinitionKind::DELEGATION } else { DefinitionKind::SITE };
-                let keys = covering(name)
+                let keys = covering_patterns(name)
                     .flat_map(|name| [DefinitionId::new(key.kind, &name), DefinitionId::new(other, name)]);
                 let key = self.first_defined(keys)?;
                 return self.site(&key).map(|site| (key, site));
@@ -91,8 +91,9 @@ impl<'a> DefinitionTexts<'a> {
         let mut guarded: BTreeMap<DefinitionId, Option<Site>> = BTreeMap::new();
 
         let compare = |name: &str| {
-            let around =
-                self.first_defined(covering(name).map(|name| DefinitionId::new(DefinitionKind::DELEGATION, name)))?;
+            let around = self.first_defined(
+                covering_patterns(name).map(|name| DefinitionId::new(DefinitionKind::DELEGATION, name)),
+            )?;
             let delegation =
                 guarded.entry(around.clone()).or_insert_with(|| self.site(&around)?.ok().filter(has_guards));
             let delegation = delegation.as_ref()?;
@@ -130,7 +131,7 @@ impl<'a> DefinitionTexts<'a> {
 }
 
 /// A name, and the wildcards that cover it, the narrowest first.
-pub(super) fn covering(name: &str) -> impl Iterator<Item = String> {
+pub(super) fn covering_patterns(name: &str) -> impl Iterator<Item = String> {
     let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
     [name.to_owned()].into_iter().chain(wider).chain(["*".to_owned()])
 }

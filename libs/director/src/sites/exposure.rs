@@ -20,7 +20,7 @@ use super::proxies::PlannedProxy;
 use super::{SiteContext, privacy};
 use crate::definitions::{Proposal, ProposalReview};
 
-const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
+const LIST_BALANCERS_ADVICE: &str = "list only the addresses of your load balancers";
 
 /// The ways around `sources` and `deny_sources` at this host's proxy.
 pub(super) fn problems(
@@ -37,8 +37,8 @@ pub(super) fn problems(
         why,
         next,
     };
-    let wide = wide_trust(&proxy.definition, here).into_iter();
-    let mut problems: Vec<Problem> = wide.map(|why| problem(why, NAME_BALANCERS.to_owned())).collect();
+    let wide = overly_wide_trusted_ranges(&proxy.definition, here).into_iter();
+    let mut problems: Vec<Problem> = wide.map(|why| problem(why, LIST_BALANCERS_ADVICE.to_owned())).collect();
 
     let mut sites = definitions.sites.values().chain(definitions.composed.values());
     if host.run == ProxyRunState::Running
@@ -62,7 +62,7 @@ pub(super) fn problems(
 }
 
 /// Describes the ranges of load balancers that also cover containers or members.
-fn wide_trust(proxy: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
+fn overly_wide_trusted_ranges(proxy: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
     let others = here.view.members.iter().flat_map(|member| member.candidates.iter().map(|at| (at.ip(), &member.name)));
     let own = here.view.observed.iter().map(|at| (at.ip(), &here.config.node.name));
     let members: Vec<(IpAddr, &String)> = others.chain(own).filter(|(address, _)| !address.is_loopback()).collect();
@@ -152,7 +152,11 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
         if key.kind == DefinitionKind::PROXY {
             let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
             let Some(new) = new else { continue };
-            notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
+            notes.extend(
+                overly_wide_trusted_ranges(&new, here)
+                    .into_iter()
+                    .map(|why| format!("warning: {why}; {LIST_BALANCERS_ADVICE}")),
+            );
             notes.extend(dns_challenge_notes(old.as_ref(), &new, here));
             notes.extend(privacy::local_domain_note(old.as_ref(), &new));
             let added = new.settings.iter().filter(|set| old.as_ref().is_some_and(|old| !old.settings.contains(set)));
@@ -173,7 +177,7 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
 
         notes.extend(sharing_warning(key, before(key), after(key)));
 
-        let (new_key, new) = match new_texts.in_charge(key) {
+        let (new_key, new) = match new_texts.serving_definition(key) {
             Some((new_key, Ok(new))) => (new_key, new),
             Some((_, Err(closure))) => {
                 notes.push(format!("warning: requests for {name} are refused: {closure}"));
@@ -186,7 +190,7 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
             notes.extend(privacy::site_notes(name, &new, here));
         }
 
-        let Some((old_key, old)) = old_texts.in_charge(key) else { continue };
+        let Some((old_key, old)) = old_texts.serving_definition(key) else { continue };
         let Ok(old) = old else {
             notes.push(format!("warning: {name} was closed, and now serves requests; check its guards"));
             continue;
@@ -226,7 +230,7 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
 }
 
 /// Refuses the changes after which a defined site or a delegation would not go with its sets.
-pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
+pub(super) fn check_closed_rules(proposal: &Proposal, review: &mut ProposalReview) {
     let before = |key: &DefinitionId| proposal.current.text(key, proposal.now_ms);
     let after = |key: &DefinitionId| match proposal.changes.get(key) {
         Some(text) => text.as_deref(),
@@ -251,11 +255,11 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
             let proxies = with_sets().map(|(name, _)| DefinitionId::new(DefinitionKind::PROXY, *name));
             let mut ingredients = [key.clone()].into_iter().chain(sets).chain(proxies);
             let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
-            let Some((_, Err(closure))) = new_texts.in_charge(&key) else { continue };
+            let Some((_, Err(closure))) = new_texts.serving_definition(&key) else { continue };
 
             // An export has to restore, and removing a set is a way to close its sites.
             let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
-            let was_closed = matches!(old_texts.in_charge(&key), Some((_, Err(_))));
+            let was_closed = matches!(old_texts.serving_definition(&key), Some((_, Err(_))));
             if !is_restored && !was_closed && !matches!(closure, ClosedReason::MissingSet(_)) {
                 let what = format!("{changed} was refused, and nothing was changed");
                 let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");

@@ -29,7 +29,7 @@ impl SiteFinding {
 }
 
 /// One finding for each reason why rules of a site are closed.
-pub(super) fn closures(name: &str, outline: &SiteOutline, claim: Option<&ClaimedName>) -> Vec<SiteFinding> {
+pub(super) fn closed_rule_findings(name: &str, outline: &SiteOutline, claim: Option<&ClaimedName>) -> Vec<SiteFinding> {
     let finding = |(path, closure): &(String, ClosedReason)| {
         let next = match closure {
             ClosedReason::MissingSet(set) => {
@@ -48,7 +48,7 @@ pub(super) fn closures(name: &str, outline: &SiteOutline, claim: Option<&Claimed
             Problem { code: ProblemCode::SiteClosed.into(), what, why: closure.to_string(), next },
         )
     };
-    outline.closures.iter().map(finding).collect()
+    outline.closed_rules.iter().map(finding).collect()
 }
 
 /// Names the hosts of proxies that do not see a claim, because it has more than names.
@@ -102,7 +102,7 @@ pub(super) fn proxies_without_lists(
 }
 
 /// Looks for instances that another proxy would guard, and this site does not.
-pub(super) fn unguarded(
+pub(super) fn unguarded_instances(
     name: &str,
     outline: &SiteOutline,
     target: &RuleTarget,

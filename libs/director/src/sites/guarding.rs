@@ -1,4 +1,5 @@
-//! Records the guards of running labels, and adds the [kept guards](super::kept_guards) to whatever serves their names.
+//! Records the guards (settings that keep clients out) in the labels of running containers, and adds the
+//! [kept guards](super::kept_guards), which outlast those containers, to whatever serves their names.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use overlay_wire::service::claim::ClaimOptions;
 use super::SiteContext;
 use super::claims::{ClaimedName, SiteClaims, conflicting_site};
 use super::definitions::{SiteDefinitions, SiteOutline};
-use super::kept_guards::{KeptGuard, KeptGuards, forgotten_at};
+use super::kept_guards::{KeptGuard, KeptGuards, last_forget_rank};
 use super::name_owners::{ClaimingInstance, ClaimsByName, ClaimsByService};
 use super::paths::ClaimedPath;
 use super::pools::TrustScope;
@@ -69,7 +70,7 @@ impl KeptGuards {
         let owners =
             DefinitionsByName { definitions, defined: definitions.defined(), delegated: definitions.delegated() };
         for (name, guards) in &mut self.0 {
-            let rank = forgotten_at(store, name);
+            let rank = last_forget_rank(store, name);
             guards.retain(|guard| guard.since_rank >= rank);
             guards.iter_mut().for_each(|guard| guard.is_in_use = false);
         }
@@ -104,7 +105,7 @@ impl KeptGuards {
                         service,
                         host,
                         path,
-                        since_rank: forgotten_at(store, name),
+                        since_rank: last_forget_rank(store, name),
                         ..KeptGuard::default()
                     });
                 }
@@ -193,7 +194,7 @@ fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owne
         return;
     }
 
-    claims.kept.insert(name.to_owned(), kept);
+    claims.kept_guards.insert(name.to_owned(), kept);
     if !left_behind.is_empty() {
         let problem = Problem {
             code: ProblemCode::SiteGuardKept.into(),

@@ -33,7 +33,7 @@ pub struct SiteInputs {
     /// The packet path's tables, if this host has a proxy.
     pub(crate) device_filter: Option<Arc<Snapshot>>,
     /// Whether new tables need a new plan: the proxy judges devices or listed containers, or calls loopback.
-    pub(crate) follows_filter: bool,
+    pub(crate) depends_on_filter: bool,
     /// The addresses of the names in URLs.
     pub(crate) lookups: Arc<NameLookups>,
     /// The TCP ports at which this daemon listens.
@@ -57,9 +57,9 @@ pub struct GossipInputs {
 }
 
 impl SiteInputs {
-    /// Combines the inputs from both sources.
+    /// Combines the inputs from both sources into the context of a plan.
     #[must_use]
-    pub fn surroundings<'a>(&'a self, gossip_inputs: &'a GossipInputs, now_ms: u64) -> SiteContext<'a> {
+    pub fn site_context<'a>(&'a self, gossip_inputs: &'a GossipInputs, now_ms: u64) -> SiteContext<'a> {
         SiteContext {
             own: self.own,
             config: &self.config,
@@ -85,7 +85,7 @@ impl SiteInputs {
             && Arc::ptr_eq(&self.lookups, &other.lookups)
             && self.daemon_ports == other.daemon_ports
             && self.has_heard_members == other.has_heard_members
-            && (!self.follows_filter && !other.follows_filter
+            && (!self.depends_on_filter && !other.depends_on_filter
                 || self.device_filter.as_ref().map(Arc::as_ptr) == other.device_filter.as_ref().map(Arc::as_ptr))
     }
 }

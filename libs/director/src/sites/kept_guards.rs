@@ -1,4 +1,4 @@
-//! Keeps the guards that labels have put on a name, after their container has stopped or lost the name.
+//! Keeps the guards (settings that keep clients out) that labels have put on a name, after their container has stopped or lost it.
 //!
 //! A guard belongs to a service on one host. It ends when that service claims the name there without it, or with `site forget`.
 //! Every host keeps its own record, and also takes those of the proxies' and the administrators' hosts, which may have seen more.
@@ -12,7 +12,7 @@ use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::service::claim::ClaimOptions;
 use serde::{Deserialize, Serialize};
 
-use super::effective::covering;
+use super::effective::covering_patterns;
 use crate::definitions::ProposalReview;
 
 /// The most guards that a host keeps.
@@ -46,10 +46,10 @@ impl KeptGuards {
     }
 
     /// Adds the guards that another host publishes.
-    pub(super) fn adopt(&mut self, other: &Self, store: &Store) {
+    pub(super) fn merge(&mut self, other: &Self, store: &Store) {
         let mut free_capacity = self.free_capacity();
         for (name, guards) in &other.0 {
-            let rank = forgotten_at(store, name);
+            let rank = last_forget_rank(store, name);
             for theirs in guards.iter().filter(|guard| guard.since_rank >= rank) {
                 let own = self.0.entry(name.clone()).or_default();
                 own.retain(|guard| guard.since_rank >= rank);
@@ -134,12 +134,12 @@ impl KeptGuard {
 }
 
 /// The rank of the last `site forget` that covers a name.
-pub(super) fn forgotten_at(store: &Store, name: &str) -> u64 {
+pub(super) fn last_forget_rank(store: &Store, name: &str) -> u64 {
     if store.of_kind(DefinitionKind::KEPT_GUARDS).next().is_none() {
         return 0;
     }
     let rank = |pattern| Some(store.current(&DefinitionId::new(DefinitionKind::KEPT_GUARDS, pattern))?.version().rank);
-    covering(name).filter_map(rank).max().unwrap_or(0)
+    covering_patterns(name).filter_map(rank).max().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Sites: which definitions are active, who owns a claimed name, which instances may serve it, and what each proxy is told.
 //!
+//! A *claim* is a container's request, by label, for a site's name, and a *delegation* permits claims under a pattern of names.
+//! A *guard* is a setting that keeps clients out. A *set* is a named group of settings that sites share. *Definers* are the hosts
+//! that may write definitions for the whole cluster.
+//!
 //! This work grows with the number of sites, so it is not a step of the director. The coordinator has it run as a job, and hands the
 //! director only the [`ProxyRequirements`](crate::ProxyRequirements).
 

@@ -1,4 +1,4 @@
-//! Decides which service holds a name, or one path of a name.
+//! Decides which service owns a site's name, or one path of it, when containers' labels claim it for several.
 //!
 //! Of two services the current owner stays. Nothing that a claimant says decides that: hosts go by what they have seen, and where
 //! that differs, by the first proxy.
@@ -63,7 +63,7 @@ impl NameOwner {
 }
 
 impl NameOwners {
-    pub(super) fn follow(&mut self, valid: &ClaimsByName<'_>, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
+    pub(super) fn update(&mut self, valid: &ClaimsByName<'_>, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
         self.0.retain(|name, owner| {
             let services = valid.get(name.as_str());
             let is_claiming = services.is_some_and(|services| services.contains_key(owner.service.as_str()));

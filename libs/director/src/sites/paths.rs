@@ -37,7 +37,7 @@ pub(super) struct NameClaims<'a> {
 
 impl<'a> NameClaims<'a> {
     /// Updates the owners of the paths.
-    pub(super) fn follow(&self, owner: &mut NameOwner, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
+    pub(super) fn update_owners(&self, owner: &mut NameOwner, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
         self.hand_over(owner);
 
         let partners = self.invited_by(owner);
@@ -45,12 +45,12 @@ impl<'a> NameClaims<'a> {
         paths.0.retain(|_, path_owner| self.admits(&owner.service, &partners, &path_owner.service));
 
         let claims_by_path = self.claims_by_path(owner, &partners, &paths.0);
-        paths.follow(&claims_by_path, proxies, here);
+        paths.update(&claims_by_path, proxies, here);
         for (key, path_owner) in &mut paths.0 {
             if let Some(claimants) =
                 claims_by_path.get(key).and_then(|services| services.get(path_owner.service.as_str()))
             {
-                path_owner.options = joint_options(claimants);
+                path_owner.options = merged_options(claimants);
             }
         }
         owner.paths = paths;
@@ -154,7 +154,7 @@ impl ClaimedPath {
     }
 
     fn add_instances(&mut self, claimants: &[&ClaimingInstance<'_>]) {
-        self.options = joint_options(claimants);
+        self.options = merged_options(claimants);
         self.speaks_http2 = speak_http2(claimants);
 
         for claimant in
@@ -172,7 +172,7 @@ fn transport(options: &ClaimOptions) -> (bool, bool) {
 }
 
 /// Instances differ during a rollout. A guard that any of them asks for holds for all, whatever its health.
-fn joint_options(claimants: &[&ClaimingInstance<'_>]) -> ClaimOptions {
+fn merged_options(claimants: &[&ClaimingInstance<'_>]) -> ClaimOptions {
     let mut joint = ClaimOptions::default();
     for options in claimants.iter().map(|claimant| &claimant.claim.options) {
         joint.add_guards(options);

@@ -126,7 +126,7 @@ impl SitesPlan {
                 claim: definitions.composed.contains_key(name).then_some(name.as_str()),
             };
             let serving: Vec<&PlannedProxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
-            let mut found = findings::closures(name, outline, claim);
+            let mut found = findings::closed_rule_findings(name, outline, claim);
             found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
             found.extend(findings::proxies_without_lists(name, outline, claim, &serving));
             let targets = outline.services(here);
@@ -145,7 +145,7 @@ impl SitesPlan {
                     .pools
                     .entry(key.clone())
                     .or_insert_with(|| composition::pool(outline, claim, target, scope, here));
-                found.extend(findings::unguarded(name, outline, target, pool, here));
+                found.extend(findings::unguarded_instances(name, outline, target, pool, here));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| backend_access.open(&proxy.name, to, here));
                     for to in pool.destinations.iter().filter(|to| urls.is_own_server(to)) {
@@ -447,7 +447,7 @@ impl SitesPlan {
 
     fn add_faults(&mut self, definitions: &SiteDefinitions, claims: SiteClaims) {
         let runs_proxy = self.tables.proxy.is_some();
-        for (key, fault) in &definitions.faults {
+        for (key, fault) in &definitions.unreadable {
             self.report_invalid(key, fault);
         }
         let forget = || "`overlayctl site forget '*.DOMAIN'` drops those of containers that are gone".to_owned();
@@ -609,7 +609,7 @@ fn describe_certificate(
         // A proxy also reports a file that it misses, without a date.
         let is_valid = |state: &CertificateState| state.expires.is_some_and(|end| now_ms < end.unix_ms());
         let file = certificate_names(name)
-            .filter_map(|name| find(CertificateSource::Files, &name).or_else(|| host.further_file(&name)))
+            .filter_map(|name| find(CertificateSource::Files, &name).or_else(|| host.other_certificate_file(&name)))
             .min_by_key(|state| !is_valid(state));
         let supply = AvailableSources {
             has_file: file.as_ref().is_some_and(is_valid),

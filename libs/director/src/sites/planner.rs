@@ -65,7 +65,7 @@ pub struct SiteCheckpoint {
     holders: NameOwners,
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     guards: KeptGuards,
-    /// The requirements that were active.
+    /// The proxies' requirements that were active.
     pub facts: ProxyRequirements,
     pub(crate) proxy: ProxyState,
     presences: BTreeMap<HostId, ProxyPresence>,
@@ -117,7 +117,7 @@ impl SitePlanner {
 
     /// Works out everything that follows from the definitions.
     pub fn plan(&mut self, inputs: &SiteInputs, gossip_inputs: &GossipInputs, now_ms: u64) -> PlannedSites {
-        let mut here = inputs.surroundings(gossip_inputs, now_ms);
+        let mut here = inputs.site_context(gossip_inputs, now_ms);
         self.recovery.advance(self.checkpoint.dependencies.as_ref(), gossip_inputs, &here);
         let is_complete = self.recovery == RecoveryPhase::Complete;
         here.has_heard_members &= is_complete;
@@ -143,11 +143,11 @@ impl SitePlanner {
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
-        plan.facts.confirmed_devices = devices::confirmed(&proxies, &here);
+        plan.facts.confirmed_devices = devices::confirmed_devices(&proxies, &here);
         plan.add_hidden_names(&here.config.overlay.pool);
         if let Some(filter) = &inputs.device_filter {
             plan.tables.listed = visitors::table(plan.lists(), &plan.facts, &filter.tables, here.view, here.endpoint);
-            plan.tables.devices = devices::groups(&filter.tables, &plan.tables.pools, here.endpoint);
+            plan.tables.devices = devices::device_groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
         plan.warnings.extend(privacy::warnings(&self.definitions, &proxies, &here));
@@ -188,7 +188,7 @@ impl SitePlanner {
         gossip_inputs: &GossipInputs,
         review: &mut ProposalReview,
     ) {
-        let here = inputs.surroundings(gossip_inputs, proposal.now_ms);
+        let here = inputs.site_context(gossip_inputs, proposal.now_ms);
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         UrlPools::new(inputs, &gossip_inputs.definitions, &proxies, &here).review(proposal, review);
     }
@@ -233,7 +233,7 @@ impl SitePlanner {
             if here.view.member(host).is_some_and(|member| member.state.is_reachable())
                 && let Some(theirs) = self.presences.guards_of(host)
             {
-                self.guards.adopt(theirs, &gossip_inputs.definitions);
+                self.guards.merge(theirs, &gossip_inputs.definitions);
             }
         }
     }

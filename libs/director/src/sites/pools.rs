@@ -80,11 +80,11 @@ struct PoolCandidate<'a> {
 impl SitePool {
     /// The pool of the proxy on the host `own`.
     pub(super) fn new(catalogue: &Catalogue, target: &RuleTarget, scope: TrustScope<'_>, own: &str) -> Self {
-        Self::among(catalogue, target, scope, own, |_| true)
+        Self::from_subset(catalogue, target, scope, own, |_| true)
     }
 
     /// The same, of only some instances.
-    pub(super) fn among(
+    pub(super) fn from_subset(
         catalogue: &Catalogue,
         target: &RuleTarget,
         scope: TrustScope<'_>,
@@ -233,7 +233,7 @@ pub(crate) fn pool_of(catalogue: &Catalogue, target: &RuleTarget, own: &str) -> 
     SitePool::new(catalogue, target, scope, own)
 }
 
-/// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.
+/// The port of an instance. Unless one is requested, it is the service's port `http`, or else 80, or else its first.
 fn port_of(service: &CatalogueService, requested: Option<&str>, member: &ServiceMember) -> Option<u16> {
     // Such a service lists only the lowest ports of all members' instances, which an untrusted one could fill.
     if service.definition.ports.is_empty() {

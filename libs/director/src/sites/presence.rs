@@ -1,4 +1,4 @@
-//! The state of each proxy's host, which that host publishes in its SITES document.
+//! The *presence* of each proxy's host: the state and addresses of its proxy, which it publishes through gossip in its SITES document.
 //!
 //! The last presence of a host stays active until the next arrives, also across a restart of either host.
 

@@ -18,7 +18,7 @@ use super::SiteContext;
 use super::definitions::{SiteDefinitions, SiteOutline};
 use super::effective::DefinitionTexts;
 use super::plan::SitesPlan;
-use super::proxies::{PlannedProxy, lacks_lists};
+use super::proxies::{PlannedProxy, lacks_visitor_lists};
 use crate::definitions::Proposal;
 
 /// The label of a proxy's endpoint.
@@ -87,7 +87,8 @@ pub(super) fn site_notes(name: &str, site: &Site, here: &SiteContext<'_>) -> Vec
         ));
     }
 
-    let older = first_names(here.view.members.iter().filter(|member| lacks_lists(member)).map(|member| &member.name));
+    let older =
+        first_names(here.view.members.iter().filter(|member| lacks_visitor_lists(member)).map(|member| &member.name));
     if !settings.visitors.is_empty() && !older.is_empty() {
         notes.push(format!(
             "warning: the release on {older} does not know `visitors`, so a proxy there refuses all requests for {name}, \
@@ -175,7 +176,7 @@ impl SitesPlan {
                 .filter_map(|(_, proxy)| ordered_name(name, settings, proxy, &self.tables.domain, is_defined))
                 .collect()
         };
-        let ordered_for = |texts: &DefinitionTexts<'_>, key: &DefinitionId| match texts.in_charge(key) {
+        let ordered_for = |texts: &DefinitionTexts<'_>, key: &DefinitionId| match texts.serving_definition(key) {
             Some((own, Ok(site))) if own == *key => ordered(texts, &key.name, &site.settings),
             _ => BTreeSet::new(),
         };

@@ -1,4 +1,4 @@
-//! The proxies, each with the state of its hosts.
+//! The proxies, each with the state of its hosts. A proxy here is a named definition, which runs as one process on each of its hosts.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -68,7 +68,7 @@ pub(super) fn assemble(
             (true, false) => ProxyRunState::Stopped,
             (true, true) => ProxyRunState::Running,
         };
-        let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_lists);
+        let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_visitor_lists);
         PlannedProxyHost { name: name.clone(), id, run, presence, is_before_0_6 }
     };
     let mut taken = BTreeSet::new();
@@ -121,17 +121,17 @@ impl PlannedProxy {
         for host in &self.hosts {
             owners.extend(host.presence.state.key_holders.iter().take(ProxyState::MAX_KEY_HOLDERS).copied());
             // Older proxies report no holders.
-            owners.extend(host.id.filter(|_| host.shared().next().is_some()));
+            owners.extend(host.id.filter(|_| host.shareable_certificates().next().is_some()));
         }
         owners.into_iter().collect()
     }
 
     /// Whether a host has the inner authority or a name's certificate, and no other running host does.
     fn is_sole_owner(&self, host: &PlannedProxyHost) -> bool {
-        let mut names: BTreeSet<&String> = host.shared().map(|certificate| &certificate.name).collect();
+        let mut names: BTreeSet<&String> = host.shareable_certificates().map(|certificate| &certificate.name).collect();
 
         let others = self.running().filter(|other| other.name != host.name);
-        for certificate in others.flat_map(PlannedProxyHost::shared) {
+        for certificate in others.flat_map(PlannedProxyHost::shareable_certificates) {
             names.remove(&certificate.name);
         }
         !names.is_empty()
@@ -150,7 +150,7 @@ impl PlannedProxyHost {
     }
 
     fn authorities(&self) -> impl Iterator<Item = &CertificateState> {
-        self.shared().filter(|state| state.source == CertificateSource::Inner.name())
+        self.shareable_certificates().filter(|state| state.source == CertificateSource::Inner.name())
     }
 
     /// Whether it signs local names with the key of a root, as 0.5.0 does.
@@ -163,7 +163,7 @@ impl PlannedProxyHost {
     }
 
     /// Returns a certificate file of which only the expiry is known.
-    pub(super) fn further_file(&self, name: &str) -> Option<CertificateState> {
+    pub(super) fn other_certificate_file(&self, name: &str) -> Option<CertificateState> {
         let expires_s = *self.presence.state.further_files.get(name)?;
         Some(CertificateState {
             name: name.to_owned(),
@@ -174,7 +174,7 @@ impl PlannedProxyHost {
     }
 
     /// The certificates that it can give to the proxy's other hosts.
-    fn shared(&self) -> impl Iterator<Item = &CertificateState> {
+    fn shareable_certificates(&self) -> impl Iterator<Item = &CertificateState> {
         let certificates = self.presence.state.certificates.iter();
         certificates.filter(|state| state.source != CertificateSource::Files.name() && !state.fingerprint.is_empty())
     }
@@ -186,7 +186,7 @@ impl PlannedProxyHost {
             host: self.info(),
             id,
             key: state.key.clone(),
-            certificates: self.shared().cloned().collect(),
+            certificates: self.shareable_certificates().cloned().collect(),
             has_dns_provider: state.has_dns_provider,
             needs_old_authority: self.is_before_0_6 || self.has_old_local_authority(),
         }
@@ -194,6 +194,6 @@ impl PlannedProxyHost {
 }
 
 /// Whether a member runs a release without lists. Those came with the same release as that line of the policy.
-pub(super) fn lacks_lists(member: &MemberView) -> bool {
+pub(super) fn lacks_visitor_lists(member: &MemberView) -> bool {
     member.lacks(overlay_wire::gossip::body::FEATURE_CLOSED_PORTS)
 }

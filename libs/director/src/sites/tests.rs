@@ -127,7 +127,7 @@ impl Cluster {
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
             device_filter: None,
-            follows_filter: false,
+            depends_on_filter: false,
             lookups: Arc::clone(&self.lookups.results),
             daemon_ports: Vec::new(),
         }
@@ -143,7 +143,7 @@ impl Cluster {
 
     fn review(&self, request: ChangeSet) -> ProposalReview {
         let proposal = Proposal::new(self.store.clone(), request, self.now_ms).unwrap();
-        review(&proposal, &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms))
+        review(&proposal, &self.inputs().site_context(&self.gossip_inputs(), self.now_ms))
     }
 
     fn write(
@@ -163,7 +163,7 @@ impl Cluster {
         let review = review_verdict(
             &self.store,
             TrialVerdict::Confirm,
-            &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms),
+            &self.inputs().site_context(&self.gossip_inputs(), self.now_ms),
         );
         let count = review.edits.len();
         commit(&mut self.store, review, self.now_ms).unwrap();

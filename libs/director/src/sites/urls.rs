@@ -24,7 +24,7 @@ use serde_json::Value;
 use self::guard::{UrlGuard, UrlRefusal};
 use super::SiteContext;
 use super::backend_access::{BackendAccess, BackendAddress};
-use super::devices::call;
+use super::devices::judged_flow;
 use super::inputs::SiteInputs;
 use super::lookups::{NameLookup, NameLookups, ResolvedAddresses};
 use super::pools::{SitePool, TrustScope};
@@ -36,7 +36,7 @@ use crate::definitions::{Proposal, ProposalReview};
 /// Such a connection passes no filter, so it is judged here, as one to the outside.
 #[must_use]
 pub fn loopback_refusal(tables: &PacketTables, proxy: &[IpAddr], to: SocketAddr) -> Option<String> {
-    let Some(tuple) = call(proxy, to) else { return Some("the proxy has no address".to_owned()) };
+    let Some(tuple) = judged_flow(proxy, to) else { return Some("the proxy has no address".to_owned()) };
     let decision = tables.policy.decide(&tuple, EndClass::Member, EndClass::Outside);
     (!decision.allows()).then(|| describe_policy(tables, &tuple, decision.by))
 }
@@ -245,7 +245,7 @@ impl<'a> UrlPools<'a> {
         if from.is_empty() {
             return Ok(());
         }
-        let tuple = call(from, to).ok_or(UrlRefusal::Family)?;
+        let tuple = judged_flow(from, to).ok_or(UrlRefusal::Family)?;
 
         if to.ip().is_loopback()
             && let Some(filter) = &self.inputs.device_filter

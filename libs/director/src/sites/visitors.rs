@@ -1,4 +1,4 @@
-//! The lists of `visitors`: which devices and containers they name, what the policy still denies those, and how they find the proxy.
+//! Sites' allow-lists (`visitors`): the devices and containers on them, what the policy still denies those, and how they find the proxy.
 //!
 //! A list adds no rule to the policy. Devices reach every proxy anyway, and containers its ports on its hosts, where no private site exists.
 
@@ -34,7 +34,7 @@ impl<'a> KnownVisitors<'a> {
         Self { tables, view, containers: containers.map(|(address, labels)| (address, &**labels)).collect() }
     }
 
-    fn members(&self, visitor: &VisitorEntry) -> BTreeSet<IpAddr> {
+    fn addresses_of(&self, visitor: &VisitorEntry) -> BTreeSet<IpAddr> {
         let containers = |is_member: &dyn Fn(IpAddr, &LabelSet) -> bool| {
             self.containers.iter().filter(|(address, labels)| is_member(*address, labels)).map(|it| it.0).collect()
         };
@@ -84,15 +84,15 @@ pub(super) fn table<'a>(
         tables.policy.rules().iter().any(|rule| rule.action != FilterAction::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
     for (visitor, instances) in instances {
-        let members = population.members(visitor);
-        for member in members.iter().filter(|member| can_refuse || tables.policy.device_name(**member).is_some()) {
+        let addresses_of = population.addresses_of(visitor);
+        for member in addresses_of.iter().filter(|member| can_refuse || tables.policy.device_name(**member).is_some()) {
             let client = DeviceClient::listed(*member);
             for instance in instances.iter().filter(|instance| client.check(tables, **instance, proxy).is_err()) {
                 table.denied.entry(*member).or_default().insert(*instance);
             }
         }
         if !matches!(visitor, VisitorEntry::Range(_)) {
-            table.members.insert(visitor.clone(), members);
+            table.members.insert(visitor.clone(), addresses_of);
         }
     }
     Some(table)
@@ -108,11 +108,11 @@ pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &ClusterV
     let population = KnownVisitors::new(tables, view, proxies);
     let mut judged = BTreeSet::new();
     for visitor in &settings.visitors {
-        let members = population.members(visitor);
+        let addresses_of = population.addresses_of(visitor);
         if !matches!(visitor, VisitorEntry::Range(_)) {
-            site.listed.extend(&members);
+            site.listed.extend(&addresses_of);
         }
-        judged.extend(members);
+        judged.extend(addresses_of);
     }
     let named = |address| (tables.policy.device_name(address).map_or("", |name| name), DeviceClient::listed(address));
     site.refused_devices.extend(devices::refusals(judged.into_iter().map(named), tables, &site.pools, proxies));
@@ -143,7 +143,7 @@ pub(crate) fn admits_client(
     let labels = view.identities.labels(client).unwrap_or_default();
     let containers = if device.is_some() { Vec::new() } else { vec![(client, &*labels)] };
     let population = KnownVisitors { tables, view, containers };
-    settings.visitors.iter().any(|visitor| population.members(visitor).contains(&client))
+    settings.visitors.iter().any(|visitor| population.addresses_of(visitor).contains(&client))
         && passes(&DeviceClient::listed(client))
 }
 

@@ -193,7 +193,7 @@ impl Daemon {
     ) {
         let inputs = self.coordinator.site_inputs(&self.host);
         let news = GossipInputs::read(gossip, &self.host.view, &BTreeSet::new());
-        let review = decide(gossip.definitions(), &inputs.surroundings(&news, now.unix_ms));
+        let review = decide(gossip.definitions(), &inputs.site_context(&news, now.unix_ms));
         assert_eq!(review.faults, []);
 
         let entries = gossip.sign_edits(review.edits, now.unix_ms).expect("every host has the permission");

@@ -120,7 +120,7 @@ impl HttpHost {
         let addresses = [mesh_proxy.address];
         site_proxy.report(now.instant, |report| coordinator.handle_site_report(report));
         mesh_proxy.report(now.instant, |report| coordinator.handle_mesh_report(&addresses, report, host, now.instant));
-        coordinator.handle_turn(host, now);
+        coordinator.run_due_work(host, now);
 
         while let Some(action) = daemon.coordinator.poll_action() {
             match action {

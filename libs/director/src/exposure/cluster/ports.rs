@@ -13,7 +13,7 @@ use overlay_wire::edge::{EdgeDefinition, PublicAddresses, TrafficPolicy};
 use overlay_wire::service::{ServiceDefinition, ServicePort};
 
 use super::{ClusterHost, ClusterModel};
-use crate::exposure::ranges::everywhere;
+use crate::exposure::ranges::all_addresses;
 use crate::exposure::report::ForwardedPort;
 
 /// A forwarded port with its host.
@@ -34,44 +34,45 @@ pub(super) fn collect(cluster: &ClusterModel<'_>) -> Vec<HostedPort> {
     for (owner, host) in &cluster.hosts {
         let Some(report) = host.report else { continue };
         let hosted = |port, shown_hosts| HostedPort { port, host: *owner, shown_hosts, outage: None };
-        ports.extend(report.published.iter().map(|port| hosted(published(port, host), vec![host.name.to_owned()])));
+        ports
+            .extend(report.published.iter().map(|port| hosted(from_published(port, host), vec![host.name.to_owned()])));
         ports.extend(report.service_ports.iter().map(|port| hosted(port.clone(), Vec::new())));
     }
 
-    let (store, now_ms) = (cluster.state.definitions, cluster.context.now_ms);
+    let (store, now_ms) = (cluster.variant.definitions, cluster.context.now_ms);
     for key in store.of_kind(DefinitionKind::PUBLIC_ADDRESS).map(|entry| entry.key()) {
         if let Some(EdgeDefinition::Public(public)) = EdgeDefinition::in_force(store, key, now_ms) {
             ports.extend(public_ports(cluster, &key.name, &public));
         }
     }
-    ports.sort_by_key(HostedPort::identity);
+    ports.sort_by_key(HostedPort::sort_key);
     ports
 }
 
 /// The instances that see the addresses of a public address's clients.
-pub(super) fn exposed(ports: &[HostedPort]) -> Vec<OpenPort> {
+pub(super) fn unmasked_targets(ports: &[HostedPort]) -> Vec<OpenPort> {
     let unmasked =
         ports.iter().map(|it| &it.port).filter(|port| port.kind == EntryPointKind::Public && port.mask.is_none());
     unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
 }
 
-fn published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort {
+fn from_published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort {
     let target = port.target.ip();
-    let is_near = host.prefixes.iter().any(|prefix| prefix.contains(target));
+    let is_own_container = host.prefixes.iter().any(|prefix| prefix.contains(target));
     ForwardedPort {
         kind: EntryPointKind::Port,
-        at: SocketAddr::new(port.host_ip.unwrap_or(everywhere(target).addr()), port.host_port),
+        at: SocketAddr::new(port.host_ip.unwrap_or(all_addresses(target).addr()), port.host_port),
         protocol: port.protocol.number(),
         label: String::new(),
         targets: vec![port.target],
         sources: None,
-        mask: host.numbered(1, target).filter(|_| !is_near),
+        mask: host.reserved_address(1, target).filter(|_| !is_own_container),
         key: format!("published by {}", port.owner.split('/').next().unwrap_or_default()),
     }
 }
 
 fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses) -> Vec<HostedPort> {
-    let service = service_in(cluster, name);
+    let service = service_in_variant(cluster, name);
     let mut ports = Vec::new();
 
     for address in &public.addresses {
@@ -79,7 +80,8 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses
         let announcer = found.and_then(|it| it.announcer.as_ref());
         let candidate = announcer.or(public.hosts.first()).and_then(|name| cluster.host_named(name));
         let host = candidate.map_or(PrefixOwner::Local, |(owner, _)| owner);
-        let mask = cluster.hosts[&host].numbered(3, *address).filter(|_| public.traffic != TrafficPolicy::Local);
+        let mask =
+            cluster.hosts[&host].reserved_address(3, *address).filter(|_| public.traffic != TrafficPolicy::Local);
 
         let mut add = |number, protocol, targets| {
             let at = SocketAddr::new(*address, number);
@@ -102,8 +104,8 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses
     ports
 }
 
-/// A service with the definition that it has in this state.
-fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
+/// A service with the definition that it has in this variant of the cluster.
+fn service_in_variant(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
     let known = cluster.context.host.catalogue.services.get(name).map(|service| CatalogueService::clone(service));
     let mut service = known.unwrap_or_else(|| CatalogueService {
         name: name.into(),
@@ -116,7 +118,7 @@ fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
     });
 
     let key = DefinitionId::new(DefinitionKind::SERVICE, name);
-    let stored = ServiceDefinition::in_force(cluster.state.definitions, &key, cluster.context.now_ms);
+    let stored = ServiceDefinition::in_force(cluster.variant.definitions, &key, cluster.context.now_ms);
     let has_defined_ports = ServiceDefinition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
         .is_some_and(|definition| !definition.ports.is_empty());
     match stored.filter(|definition| !definition.ports.is_empty()) {
@@ -135,8 +137,8 @@ fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
 }
 
 impl HostedPort {
-    /// What tells it from every other port, in any state of the cluster.
-    pub(crate) fn identity(&self) -> (EntryPointKind, SocketAddr, u8, Option<PrefixOwner>) {
+    /// The fields that identify the port, in any variant of the cluster.
+    pub(crate) fn sort_key(&self) -> (EntryPointKind, SocketAddr, u8, Option<PrefixOwner>) {
         (
             self.port.kind,
             self.port.at,

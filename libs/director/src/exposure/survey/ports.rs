@@ -1,4 +1,4 @@
-//! Finds out who may use the ports that hosts forward.
+//! Lists the ports that hosts forward, such as published ports and NodePorts, with the clients that may use each.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,9 @@ use overlay_wire::Prefix;
 
 use super::{ExposureSurvey, SampleFlow, SampleVerdict};
 use crate::exposure::cluster::{ClusterModel, FlowParty, FlowPartyKind, HostedPort};
-use crate::exposure::ranges::{self, AddressClass, divide, everywhere, pod_policy_blocks, prefix_of, protocol_name};
+use crate::exposure::ranges::{
+    self, AddressClass, all_addresses, pod_policy_blocks, prefix_of, protocol_name, split_prefix,
+};
 use crate::exposure::report::ForwardedPort;
 
 impl HostedPort {
@@ -37,7 +39,7 @@ impl HostedPort {
             None if cluster.tables.is_outside(client) => {
                 FlowParty { address: client, host: to.host, role: FlowPartyKind::Outside }
             }
-            None => FlowParty { address: client, host: to.host, role: FlowPartyKind::Behind },
+            None => FlowParty { address: client, host: to.host, role: FlowPartyKind::AnnouncedNetwork },
         };
         SampleFlow { from, to, protocol: self.port.protocol, port: target.port() }
     }
@@ -46,7 +48,7 @@ impl HostedPort {
 impl ClusterModel<'_> {
     /// Judges an outside client's call to a port, which leads it to one of its targets.
     fn judge_port(&self, hosted: &HostedPort, client: IpAddr, target: SocketAddr) -> SampleVerdict {
-        let found = self.ports.binary_search_by_key(&hosted.identity(), HostedPort::identity);
+        let found = self.ports.binary_search_by_key(&hosted.sort_key(), HostedPort::sort_key);
         let Some(hosted) = found.ok().map(|at| &self.ports[at]).filter(|it| it.port.targets.contains(&target)) else {
             return SampleVerdict::unfiltered(false);
         };
@@ -66,7 +68,7 @@ impl ClusterModel<'_> {
     /// The refusal of the real sender behind a placeholder address at a published port.
     fn refusal_of_sender(&self, masked: SampleFlow, sender: IpAddr) -> Option<SampleVerdict> {
         let refusal = self.tables.policy.predict_masked(&masked.tuple(), sender)?;
-        Some(SampleVerdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
+        Some(SampleVerdict { is_open: false, by: Some(refusal.by), request_checks: Vec::new() })
     }
 
     /// The verdicts on the paths by which a source inside the overlay can call a port.
@@ -105,7 +107,7 @@ impl ClusterModel<'_> {
             return Vec::new();
         }
         if from.host == Some(hosted.host) && is_container {
-            let Some(placeholder) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
+            let Some(placeholder) = mask.or(host.reserved_address(2, at.ip())) else { return Vec::new() };
             let masked = SampleFlow { from: self.party(placeholder), ..direct };
             return vec![
                 self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
@@ -115,7 +117,7 @@ impl ClusterModel<'_> {
         let is_bound =
             |address: &IpAddr| address.is_ipv4() == at.is_ipv4() && (at.ip().is_unspecified() || *address == at.ip());
         let mut verdicts = Vec::new();
-        if let Some(own) = host.numbered(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
+        if let Some(own) = host.reserved_address(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
             let flow = SampleFlow { to: self.party(own), port: at.port(), ..direct };
             verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
         }
@@ -124,7 +126,7 @@ impl ClusterModel<'_> {
             let report = owner.and_then(|owner| self.hosts[&owner].report);
             report.into_iter().flat_map(|report| report.addresses.iter().copied())
         };
-        let leaves = |address: IpAddr| {
+        let can_reach_outside = |address: IpAddr| {
             let flow = SampleFlow {
                 to: FlowParty { address, host: None, role: FlowPartyKind::Outside },
                 port: at.port(),
@@ -132,7 +134,7 @@ impl ClusterModel<'_> {
             };
             from.role == FlowPartyKind::Host || is_container && self.judge(flow).is_open
         };
-        if addresses_of(Some(hosted.host)).filter(is_bound).any(leaves) {
+        if addresses_of(Some(hosted.host)).filter(is_bound).any(can_reach_outside) {
             let clients = addresses_of(from.host).filter(|address| address.is_ipv4() == at.is_ipv4());
             verdicts.extend(clients.map(|it| (hosted.flow(self, it, target), self.judge_port(hosted, it, target))));
         }
@@ -151,17 +153,17 @@ impl ExposureSurvey<'_> {
     }
 
     pub(crate) fn port_entry_points(&self, is_selected: impl Fn(&ForwardedPort) -> bool) -> Vec<EntryPoint> {
-        let mut divisions = HashMap::new();
+        let mut range_cache = HashMap::new();
         let selected = self.cluster.ports.iter().filter(|hosted| is_selected(&hosted.port));
-        let entry_points = selected.map(|hosted| self.port_entry_point(hosted, &mut divisions));
+        let entry_points = selected.map(|hosted| self.port_entry_point(hosted, &mut range_cache));
         entry_points.filter(|entry_point| self.baseline.is_none() || entry_point.openness != Openness::Nobody).collect()
     }
 
-    /// `divisions` keeps the ranges of clients for each list of prefixes, which most ports share.
+    /// `range_cache` keeps the ranges of clients for each list of prefixes, which most ports share.
     fn port_entry_point(
         &self,
         hosted: &HostedPort,
-        divisions: &mut HashMap<Vec<Prefix>, Vec<AddressClass>>,
+        range_cache: &mut HashMap<Vec<Prefix>, Vec<AddressClass>>,
     ) -> EntryPoint {
         let (cluster, port) = (self.cluster, &hosted.port);
         let mut entry_point = hosted.entry_point(cluster);
@@ -180,23 +182,23 @@ impl ExposureSurvey<'_> {
             // It opens with its first instance, and no further change.
             (Some(baseline), _) if port.targets.is_empty() => {
                 let is_known =
-                    |other: &HostedPort| other.identity() == hosted.identity() && other.port.label == port.label;
+                    |other: &HostedPort| other.sort_key() == hosted.sort_key() && other.port.label == port.label;
                 entry_point.who = "anybody".to_owned();
                 return if baseline.ports.iter().any(is_known) { closed(entry_point, "nobody") } else { entry_point };
             }
             _ => {}
         }
 
-        let whole = everywhere(port.at.ip());
-        let mut cuts = BTreeSet::from([whole]);
-        cuts.extend(port.sources.iter().flatten());
+        let whole = all_addresses(port.at.ip());
+        let mut split_points = BTreeSet::from([whole]);
+        split_points.extend(port.sources.iter().flatten());
         for filter in self.filters() {
             let rules = port.targets.iter().flat_map(|target| filter.rules_to(target.ip()));
-            cuts.extend(rules.filter_map(|rule| prefix_of(&rule.from)).chain(pod_policy_blocks(filter)));
+            split_points.extend(rules.filter_map(|rule| prefix_of(&rule.from)).chain(pod_policy_blocks(filter)));
         }
-        let clients = divisions
-            .entry(cuts.into_iter().collect())
-            .or_insert_with_key(|cuts| divide(whole, cuts.iter().copied(), &cluster.inner_ranges()));
+        let clients = range_cache.entry(split_points.into_iter().collect()).or_insert_with_key(|split_points| {
+            split_prefix(whole, split_points.iter().copied(), &cluster.overlay_ranges())
+        });
 
         let mut deciders = Vec::new();
         let mut is_open = Vec::new();
@@ -204,15 +206,17 @@ impl ExposureSurvey<'_> {
             let judged = port
                 .targets
                 .iter()
-                .map(|target| (*target, self.verdict(|state| state.judge_port(hosted, client.sample, *target))));
-            let (target, verdict) = best(judged, |(_, verdict)| verdict.is_open).expect("the port has a target");
+                .map(|target| (*target, self.verdict(|model| model.judge_port(hosted, client.sample, *target))));
+            let (target, verdict) =
+                find_or_first(judged, |(_, verdict)| verdict.is_open).expect("the port has a target");
 
-            entry_point.limits_requests |= verdict.is_open && !verdict.checks.is_empty();
+            entry_point.limits_requests |= verdict.is_open && !verdict.request_checks.is_empty();
             is_open.push(verdict.is_open);
-            let is_exception = client.parent.is_none_or(|wider| is_open[wider] != verdict.is_open);
-            let is_usual =
-                verdict.is_open && verdict.checks.is_empty() && matches!(verdict.by, Some(DecidedBy::Default(_)));
-            if is_exception && !is_usual && !deciders.contains(&verdict.by) {
+            let differs_from_parent = client.parent.is_none_or(|wider| is_open[wider] != verdict.is_open);
+            let is_open_by_default = verdict.is_open
+                && verdict.request_checks.is_empty()
+                && matches!(verdict.by, Some(DecidedBy::Default(_)));
+            if differs_from_parent && !is_open_by_default && !deciders.contains(&verdict.by) {
                 deciders.push(verdict.by);
                 entry_point.decided_by.extend(cluster.describe(hosted.flow(cluster, client.sample, target), &verdict));
             }
@@ -233,7 +237,7 @@ impl ExposureSurvey<'_> {
             }
 
             // A machine in an announced network can also call the hosts as any outside client does.
-            let is_outside_client = matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::Behind)
+            let is_outside_client = matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::AnnouncedNetwork)
                 && !at.is_loopback()
                 && !cluster.tables.in_pool(at);
             let judged = hosted.port.targets.iter().flat_map(|target| {
@@ -249,7 +253,7 @@ impl ExposureSurvey<'_> {
 
             let Some((flow, verdict)) = judged.into_iter().find(|(_, verdict)| verdict.is_open) else { continue };
             let mut entry_point = hosted.entry_point(cluster);
-            entry_point.limits_requests = !verdict.checks.is_empty();
+            entry_point.limits_requests = !verdict.request_checks.is_empty();
             if !matches!(verdict.by, Some(DecidedBy::Default(_))) {
                 entry_point.decided_by.extend(cluster.describe(flow, &verdict));
             }
@@ -260,7 +264,7 @@ impl ExposureSurvey<'_> {
 }
 
 /// The first item that passes a test, or else the first of all.
-fn best<T>(mut items: impl Iterator<Item = T>, passes: impl Fn(&T) -> bool) -> Option<T> {
+fn find_or_first<T>(mut items: impl Iterator<Item = T>, passes: impl Fn(&T) -> bool) -> Option<T> {
     let first = items.next()?;
     if passes(&first) { Some(first) } else { items.find(passes).or(Some(first)) }
 }

@@ -1,4 +1,4 @@
-//! Finds out who may use the rules of sites, and lists the ports of their proxies.
+//! Lists the routing rules of sites with the clients that may use each, and the ports of their proxies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,12 +22,12 @@ enum ProxyAddressKind {
     /// One of its host's, or a public one.
     Host,
     /// Its own in the overlay, where private sites and inner names exist too.
-    Own,
+    Overlay,
 }
 
 impl ClusterModel<'_> {
     fn proxies_of(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyInfo> {
-        self.state.plan.list.proxies.iter().filter(|proxy| site.detail.info.proxies.contains(&proxy.name))
+        self.variant.plan.list.proxies.iter().filter(|proxy| site.detail.info.proxies.contains(&proxy.name))
     }
 
     pub(crate) fn running_proxies(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyHost> {
@@ -39,14 +39,14 @@ impl ClusterModel<'_> {
     }
 
     /// The policy's refusal of all calls from a site's proxies to these instances. `None` if some pass, or nothing is there to judge.
-    fn refusal_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(SampleFlow, SampleVerdict)> {
+    fn backend_refusal(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(SampleFlow, SampleVerdict)> {
         let mut refusal = None;
         for from in self.proxy_addresses(site).into_iter().map(|address| self.party(address)) {
             for instance in instances.iter().filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
                 let flow = SampleFlow { from, to: self.party(instance.ip()), protocol: TCP, port: instance.port() };
                 let verdict = self.judge(flow);
                 // The hosts on its way add a rule for the proxy, unless the default is `deny`.
-                let gets_rule = self.state.policy.default != DefaultPolicy::Deny;
+                let gets_rule = self.variant.policy.default != DefaultPolicy::Deny;
                 if verdict.is_open || gets_rule && matches!(verdict.by, Some(DecidedBy::Default(_))) {
                     return None;
                 }
@@ -57,7 +57,7 @@ impl ClusterModel<'_> {
     }
 
     /// The rules about requests that stand between a site's proxies and its instances.
-    fn checks_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> SampleVerdict {
+    fn backend_request_checks(&self, site: &ServedSite, instances: &[SocketAddr]) -> SampleVerdict {
         let proxies = self.proxy_addresses(site).into_iter().filter(|_| self.tables.policy.has_request_rules());
         let pairs = proxies.flat_map(|from| instances.iter().map(move |to| (from, *to)));
         let mut pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
@@ -68,13 +68,14 @@ impl ClusterModel<'_> {
             protocol: TCP,
             port: to.port(),
         };
-        let checks = pairs.next().map(|pair| self.judge(flow(pair)).checks).unwrap_or_default();
-        SampleVerdict { is_open: true, by: None, checks }
+        let request_checks = pairs.next().map(|pair| self.judge(flow(pair)).request_checks).unwrap_or_default();
+        SampleVerdict { is_open: true, by: None, request_checks }
     }
 
     /// Whether the policy lets a rule's requests on to its instances.
     fn judge_rule(&self, site: &ServedSite, instances: &[SocketAddr]) -> SampleVerdict {
-        self.refusal_behind(site, instances).map_or_else(|| self.checks_behind(site, instances), |(_, verdict)| verdict)
+        self.backend_refusal(site, instances)
+            .map_or_else(|| self.backend_request_checks(site, instances), |(_, verdict)| verdict)
     }
 
     /// The listener addresses of a proxy's host that are open to a source.
@@ -87,10 +88,11 @@ impl ClusterModel<'_> {
 
         let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.party(*address), port));
         if host.addresses.contains(&from.address) || host.addresses.iter().any(is_own_open) {
-            listener_addresses.push(ProxyAddressKind::Own);
+            listener_addresses.push(ProxyAddressKind::Overlay);
         }
 
-        let listener = self.state.plan.facts.listeners.iter().find(|it| it.proxy == proxy.name && it.host == host.name);
+        let listener =
+            self.variant.plan.facts.listeners.iter().find(|it| it.proxy == proxy.name && it.host == host.name);
         let is_host_open = listener.is_some_and(|listener| {
             let places = listener
                 .overlay
@@ -101,7 +103,7 @@ impl ClusterModel<'_> {
         });
         let is_public_open =
             || proxy.public.iter().any(|it| PUBLIC_PORTS.into_iter().any(|port| is_open(outside(*it), port)));
-        if matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::Behind | FlowPartyKind::Host)
+        if matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::AnnouncedNetwork | FlowPartyKind::Host)
             || is_host_open
             || is_public_open()
         {
@@ -160,11 +162,12 @@ impl ExposureSurvey<'_> {
                 "no proxy runs"
             } else if !rule.to.0.is_empty() && (instances.is_empty() || site.detail.info.is_waiting) {
                 "it has no instance"
-            } else if let Some((flow, verdict)) = cluster.refusal_behind(site, &instances) {
+            } else if let Some((flow, verdict)) = cluster.backend_refusal(site, &instances) {
                 entry_point.decided_by.extend(cluster.describe(flow, &verdict));
                 "the policy refuses the proxy"
             } else {
-                entry_point.limits_requests = !cluster.checks_behind(site, &instances).checks.is_empty();
+                entry_point.limits_requests =
+                    !cluster.backend_request_checks(site, &instances).request_checks.is_empty();
                 return EntryPoint { hosts: hosts.clone(), ..entry_point };
             };
             EntryPoint {
@@ -185,13 +188,13 @@ impl ExposureSurvey<'_> {
         before: Option<&ServedSite>,
     ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let hosts_in = |state: &ClusterModel<'_>, site| {
-            BTreeSet::from_iter(state.proxies_of(site).flat_map(|proxy| &proxy.hosts).map(|host| host.name.clone()))
+        let hosts_in = |model: &ClusterModel<'_>, site| {
+            BTreeSet::from_iter(model.proxies_of(site).flat_map(|proxy| &proxy.hosts).map(|host| host.name.clone()))
         };
         let hosts = hosts_in(cluster, site);
         // A further host of its proxy is a listener's row. Only the first one opens the site.
         let before = before.filter(|before| !hosts_in(baseline, before).is_empty());
-        let has_same_policy = cluster.state.policy == baseline.state.policy;
+        let has_same_policy = cluster.variant.policy == baseline.variant.policy;
         if hosts.is_empty() || has_same_policy && before.is_some_and(|before| before.detail.text == site.detail.text) {
             return Vec::new();
         }
@@ -213,7 +216,7 @@ impl ExposureSurvey<'_> {
             let is_open = if has_other_clients || loosened.as_ref().is_none_or(|rules| rules.contains(&at)) {
                 cluster.judge_rule(site, &instances).is_open
             } else {
-                self.verdict(|state| state.judge_rule(site, &instances)).is_open
+                self.verdict(|model| model.judge_rule(site, &instances)).is_open
             };
 
             // If only the site has changed, and the same clients have this rule in both states, just some of their requests differ.
@@ -251,7 +254,7 @@ impl ExposureSurvey<'_> {
             let instances = site.detail.pools.values().flatten().map(|instance| instance.address);
             for instance in instances.filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
                 let flow = SampleFlow { from, to: cluster.party(instance.ip()), protocol: TCP, port: instance.port() };
-                if !cluster.judge(flow).is_open && cluster.refusal_behind(site, &[instance]).is_none() {
+                if !cluster.judge(flow).is_open && cluster.backend_refusal(site, &[instance]).is_none() {
                     names_by_port.entry(instance.port()).or_default().insert(cluster.name_at(instance.ip()));
                 }
             }
@@ -270,31 +273,31 @@ impl ExposureSurvey<'_> {
     /// The rules of sites that a source can use. As part of an entry point into the cluster, only those count that strangers cannot.
     pub(crate) fn sites_from(&self, from: FlowParty, detail: SurveyDetail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let listener_addresses_in = |state: &ClusterModel<'_>| {
+        let listener_addresses_in = |model: &ClusterModel<'_>| {
             let mut by_proxy: BTreeMap<String, Vec<ProxyAddressKind>> = BTreeMap::new();
-            for proxy in &state.state.plan.list.proxies {
+            for proxy in &model.variant.plan.list.proxies {
                 let running = proxy.hosts.iter().filter(|host| host.state == ProxyRunState::Running);
                 by_proxy.insert(
                     proxy.name.clone(),
-                    running.flat_map(|host| state.listener_addresses(from, proxy, host)).collect(),
+                    running.flat_map(|host| model.listener_addresses(from, proxy, host)).collect(),
                 );
             }
             by_proxy
         };
         let listener_addresses = listener_addresses_in(cluster);
         let listener_addresses_before = self.baseline.map(listener_addresses_in).unwrap_or_default();
-        let can_use = |state: &ClusterModel<'_>,
+        let can_use = |model: &ClusterModel<'_>,
                        listener_addresses: &BTreeMap<String, Vec<ProxyAddressKind>>,
                        site: &ServedSite,
                        rule| {
             let mut open = site.detail.info.proxies.iter().filter_map(|proxy| listener_addresses.get(proxy)).flatten();
-            open.any(|listener_address| state.admits(site, rule, from, *listener_address))
+            open.any(|listener_address| model.admits(site, rule, from, *listener_address))
         };
 
         let mut entry_points = Vec::new();
         for (name, site) in cluster.sites() {
             let info = &site.detail.info;
-            if detail == SurveyDetail::Everything {
+            if detail == SurveyDetail::Full {
                 let rows = site.entry_points().into_iter().zip(self.current_entry_points(site));
                 let usable = rows.filter(|((rule, _), entry_point)| {
                     entry_point.openness != Openness::Nobody && can_use(cluster, &listener_addresses, site, rule)
@@ -302,11 +305,11 @@ impl ExposureSurvey<'_> {
                 entry_points.extend(usable.map(|(_, entry_point)| entry_point));
             } else if info.is_private || !info.visitors.is_empty() || site.detail.is_inner {
                 // A change of the site itself has its own row.
-                let before = self.baseline.map(|state| (state, state.sites().get(name)));
+                let before = self.baseline.map(|model| (model, model.sites().get(name)));
                 let is_new = |rule| match before {
                     None => true,
-                    Some((state, old)) => old.is_some_and(|old| {
-                        old.detail.text == site.detail.text && !can_use(state, &listener_addresses_before, site, rule)
+                    Some((model, old)) => old.is_some_and(|old| {
+                        old.detail.text == site.detail.text && !can_use(model, &listener_addresses_before, site, rule)
                     }),
                 };
                 let mut rules =
@@ -318,7 +321,7 @@ impl ExposureSurvey<'_> {
             }
         }
 
-        if detail == SurveyDetail::Everything || entry_points.is_empty() {
+        if detail == SurveyDetail::Full || entry_points.is_empty() {
             return entry_points;
         }
         let leads_to = entry_points.iter().flat_map(|entry_point| entry_point.leads_to.clone()).collect();
@@ -329,9 +332,9 @@ impl ExposureSurvey<'_> {
 /// The ports of all proxies, by host and by public address, each with whether it answers.
 fn listeners(cluster: &ClusterModel<'_>) -> Vec<(EntryPoint, bool)> {
     let mut entry_points = Vec::new();
-    for proxy in &cluster.state.plan.list.proxies {
+    for proxy in &cluster.variant.plan.list.proxies {
         let text = cluster
-            .state
+            .variant
             .definitions
             .text(&DefinitionId::new(DefinitionKind::PROXY, &proxy.name), cluster.context.now_ms);
         let ports = text.and_then(|text| ProxyDefinition::parse(text).ok()).map_or(PUBLIC_PORTS, |it| it.ports);

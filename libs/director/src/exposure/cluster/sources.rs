@@ -1,4 +1,4 @@
-//! Collects the sources that send into the cluster through a host: devices, foreign peers, and announced or trusted networks.
+//! Collects the external sources, which send into the cluster through a host: devices, foreign peers, and announced or trusted networks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,12 +9,12 @@ use overlay_wire::Prefix;
 
 use super::{ClusterModel, FlowParty, FlowPartyKind};
 use crate::devices::DeviceState;
-use crate::exposure::ranges::{everywhere, prefix_name};
+use crate::exposure::ranges::{all_addresses, prefix_name};
 use crate::host_addresses;
 
-/// Addresses that send into the cluster through one host.
+/// Addresses that send into the cluster through one host, and are neither containers nor members.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct TunnelSource {
+pub(crate) struct ExternalSource {
     pub(crate) kind: EntryPointKind,
     pub(crate) name: String,
     pub(crate) prefix: Prefix,
@@ -27,9 +27,9 @@ pub(crate) struct TunnelSource {
     pub(crate) networks: BTreeSet<String>,
 }
 
-impl TunnelSource {
+impl ExternalSource {
     pub(crate) fn collect(cluster: &ClusterModel<'_>) -> Vec<Self> {
-        let tunnel = |kind, name: &str, prefix, host, role| Self {
+        let source = |kind, name: &str, prefix, host, role| Self {
             kind,
             name: name.to_owned(),
             prefix,
@@ -39,15 +39,15 @@ impl TunnelSource {
             key: None,
             networks: BTreeSet::new(),
         };
-        let announced: Vec<(Prefix, PrefixOwner)> = cluster.announced().collect();
-        let mut tunnels = Vec::new();
+        let announced: Vec<(Prefix, PrefixOwner)> = cluster.announced_networks().collect();
+        let mut sources = Vec::new();
 
-        for (name, known) in cluster.state.devices.by_name.iter().filter(|(_, it)| it.state == DeviceState::Active) {
+        for (name, known) in cluster.variant.devices.by_name.iter().filter(|(_, it)| it.state == DeviceState::Active) {
             let device = &known.device;
-            tunnels.extend(device.addresses.iter().map(|address| Self {
+            sources.extend(device.addresses.iter().map(|address| Self {
                 key: Some(device.public_key),
                 networks: device.networks.clone(),
-                ..tunnel(
+                ..source(
                     EntryPointKind::Device,
                     name,
                     Prefix::host(*address),
@@ -63,34 +63,34 @@ impl TunnelSource {
             let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == PrefixOwner::Local)));
             for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {
                 let is_announced = of_host.iter().any(|wider| !wider.is_default_route() && wider.covers(&prefix));
-                let role = if is_announced { FlowPartyKind::Spoke } else { FlowPartyKind::Foreign };
-                tunnels.push(Self {
+                let role = if is_announced { FlowPartyKind::AnnouncedPeer } else { FlowPartyKind::ForeignPeer };
+                sources.push(Self {
                     is_plain: peer.is_plain,
-                    ..tunnel(EntryPointKind::Peer, &peer.name, prefix, owner, role)
+                    ..source(EntryPointKind::Peer, &peer.name, prefix, owner, role)
                 });
             }
 
             let trusted =
-                |name: &str, prefix| tunnel(EntryPointKind::Network, name, prefix, owner, FlowPartyKind::Outside);
-            tunnels.extend(report.trusted_sources.iter().map(|prefix| trusted("`trusted_sources`", *prefix)));
+                |name: &str, prefix| source(EntryPointKind::Network, name, prefix, owner, FlowPartyKind::Outside);
+            sources.extend(report.trusted_sources.iter().map(|prefix| trusted("`trusted_sources`", *prefix)));
             for interface in &report.trusted_interfaces {
-                let families = host_addresses(cluster.hosts[&owner].prefixes).into_iter().map(everywhere);
-                tunnels.extend(families.map(|all| trusted(&format!("`trusted_interfaces`: {interface}"), all)));
+                let families = host_addresses(cluster.hosts[&owner].prefixes).into_iter().map(all_addresses);
+                sources.extend(families.map(|all| trusted(&format!("`trusted_interfaces`: {interface}"), all)));
             }
         }
 
         for (prefix, owner) in announced {
-            if !tunnels.iter().any(|it| it.role == FlowPartyKind::Spoke && it.prefix == prefix) {
-                tunnels.push(tunnel(
+            if !sources.iter().any(|it| it.role == FlowPartyKind::AnnouncedPeer && it.prefix == prefix) {
+                sources.push(source(
                     EntryPointKind::Network,
                     &prefix_name(&prefix),
                     prefix,
                     owner,
-                    FlowPartyKind::Behind,
+                    FlowPartyKind::AnnouncedNetwork,
                 ));
             }
         }
-        tunnels
+        sources
     }
 
     pub(crate) fn party(&self, address: IpAddr) -> FlowParty {
