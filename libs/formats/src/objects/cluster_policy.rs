@@ -5,7 +5,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
+use super::values::{LenientValue, RawSelector, all_ports, items, parse_cidr, port_range};
 use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyDirection, PolicyPeer, PolicyPorts,
@@ -226,8 +226,10 @@ impl ClusterPolicyPeer {
 
     fn pod_set(&self, fault: &mut Option<PolicyFault>) -> Option<PodSet> {
         let (namespaces, pods) = match (&self.namespaces, &self.pods) {
-            (Some(namespaces), _) => (namespaces.widen(fault), LabelSelector::default()),
-            (None, Some(both)) => (both.namespace_selector.widen(fault), both.pod_selector.widen(fault)),
+            (Some(namespaces), _) => (namespaces.reduce_leniently(fault), LabelSelector::default()),
+            (None, Some(both)) => {
+                (both.namespace_selector.reduce_leniently(fault), both.pod_selector.reduce_leniently(fault))
+            }
             (None, None) => return None,
         };
         Some(PodSet { namespaces: NamespaceSelector::Selected(namespaces), pods })
@@ -239,9 +241,9 @@ impl ClusterPolicyPeer {
         }
         let mut fault = None;
         parties.extend(self.pod_set(&mut fault).map(PolicyPeer::Pods));
-        parties.extend(self.nodes.as_ref().map(|nodes| PolicyPeer::Nodes(nodes.widen(&mut fault))));
+        parties.extend(self.nodes.as_ref().map(|nodes| PolicyPeer::Nodes(nodes.reduce_leniently(&mut fault))));
         for text in items(&self.networks) {
-            parties.push(PolicyPeer::Block { range: range(text)?, except: Vec::new() });
+            parties.push(PolicyPeer::Block { range: parse_cidr(text)?, except: Vec::new() });
         }
         for text in items(&self.domain_names) {
             parties.push(PolicyPeer::Domain(domain(text)?));

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
+use super::values::{LenientValue, RawSelector, all_ports, items, parse_cidr, port_range};
 use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     KubernetesPolicy, LabelSelector, NamespaceSelector, PodSet, PolicyDirection, PolicyPeer, PolicyPorts,
@@ -99,7 +99,8 @@ impl NetworkPolicyObject {
 impl NetworkPolicySpec {
     fn fill(&self, policy: &mut KubernetesPolicy, namespace: &str, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let mut subject_fault = None;
-        policy.subject.pods = self.pod_selector.as_ref().map(|it| it.widen(&mut subject_fault)).unwrap_or_default();
+        policy.subject.pods =
+            self.pod_selector.as_ref().map(|it| it.reduce_leniently(&mut subject_fault)).unwrap_or_default();
         let types = items(&self.policy_types);
         let unknown_type = types.iter().find(|name| *name != "Ingress" && *name != "Egress");
         let type_fault = unknown_type.map(|name| PolicyFault::invalid("type", name, "Ingress or Egress"));
@@ -173,8 +174,8 @@ impl NetworkPolicyPeer {
         match (&self.ip_block, &self.namespace_selector, &self.pod_selector) {
             (None, None, None) => Err(PolicyFault::Has("an empty peer")),
             (Some(IpBlock { cidr, except }), None, None) => {
-                let except = items(except).iter().map(|text| range(text)).collect::<Result<_, _>>()?;
-                Ok(PolicyPeer::Block { range: range(cidr)?, except })
+                let except = items(except).iter().map(|text| parse_cidr(text)).collect::<Result<_, _>>()?;
+                Ok(PolicyPeer::Block { range: parse_cidr(cidr)?, except })
             }
             (Some(_), ..) => Err(PolicyFault::Has("a peer with both an ipBlock and a selector")),
             (None, namespaces, pods) => Ok(PolicyPeer::Pods(PodSet {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
-use super::values::{items, range};
+use super::values::{items, parse_cidr};
 use overlay_wire::kubernetes::policy::{ObjectLabels, SelectableNode};
 
 /// A Node.
@@ -48,7 +48,8 @@ impl NodeObject {
         let listed = self.status.iter().flat_map(|status| items(&status.addresses));
         let listed = listed.filter_map(|entry| entry.address.as_ref()?.parse::<IpAddr>().ok());
         let ranges = self.spec.iter().flat_map(|spec| items(&spec.pod_ranges).iter().chain(&spec.first_pod_range));
-        let mut addresses: Vec<IpAddr> = listed.chain(ranges.filter_map(|text| range(text).ok()?.nth(1))).collect();
+        let mut addresses: Vec<IpAddr> =
+            listed.chain(ranges.filter_map(|text| parse_cidr(text).ok()?.nth(1))).collect();
         addresses.sort_unstable();
         addresses.dedup();
         let labels = self.metadata.labels.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The values that both kinds of policy have: selectors, ranges of addresses and ranges of ports.
+//! The values that NetworkPolicies and ClusterNetworkPolicies share: selectors, ranges of addresses and ranges of ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,12 +52,12 @@ struct MatchExpression {
 impl RawSelector {
     pub(super) fn reduce(&self) -> Result<LabelSelector, PolicyFault> {
         let mut fault = None;
-        let selector = self.widen(&mut fault);
+        let selector = self.reduce_leniently(&mut fault);
         fault.map_or(Ok(selector), Err)
     }
 
     /// Drops invalid expressions, so the result selects at least what was meant. Equal selectors give equal results.
-    pub(super) fn widen(&self, fault: &mut Option<PolicyFault>) -> LabelSelector {
+    pub(super) fn reduce_leniently(&self, fault: &mut Option<PolicyFault>) -> LabelSelector {
         let labels = self.match_labels.iter().flatten().map(|(key, value)| LabelRequirement {
             key: key.clone(),
             operator: LabelOperator::In,
@@ -93,7 +93,7 @@ impl MatchExpression {
 
 /// Parses a CIDR. Host bits are cleared, as Kubernetes does. Programs disagree about leading zeros and about IPv4 addresses that
 /// are written as IPv6, so those are refused.
-pub(super) fn range(text: &str) -> Result<Prefix, PolicyFault> {
+pub(super) fn parse_cidr(text: &str) -> Result<Prefix, PolicyFault> {
     let parse = || {
         let (address, length) = text.split_once('/')?;
         let address = address.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address)?;

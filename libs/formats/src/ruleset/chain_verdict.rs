@@ -1,4 +1,4 @@
-//! The rule of another firewall that drops a packet, or that may.
+//! Follows a packet through the nftables chains of another firewall, and names the rule that drops it or may drop it.
 
 use std::fmt;
 
@@ -46,12 +46,12 @@ pub enum ChainVerdict {
 impl NftTable<'_> {
     /// Follows a packet through a base chain, and names what drops it.
     #[must_use]
-    pub fn judge(&self, chain: &str, packet: &PacketPattern<'_>, ends: &PacketAddresses) -> ChainVerdict {
+    pub fn judge(&self, chain: &str, packet: &PacketPattern<'_>, addresses: &PacketAddresses) -> ChainVerdict {
         if !self.sees(packet.is_ipv4()) {
             return ChainVerdict::Passes;
         }
 
-        let mut walk = TableWalk { table: self, packet, ends, steps: 0, may_pass: false, drops: Vec::new() };
+        let mut walk = TableWalk { table: self, packet, addresses, steps: 0, may_pass: false, drops: Vec::new() };
         if walk.may_return(chain, true, 0) {
             if self.chains.get(chain).is_some_and(|chain| chain.policy_drops) {
                 walk.note_drop(chain, None, true);
@@ -73,7 +73,7 @@ impl NftTable<'_> {
 struct TableWalk<'w> {
     table: &'w NftTable<'w>,
     packet: &'w PacketPattern<'w>,
-    ends: &'w PacketAddresses,
+    addresses: &'w PacketAddresses,
     steps: usize,
     may_pass: bool,
     /// The first doubtful drop and the first certain one, each with whether it is certain.
@@ -86,18 +86,20 @@ impl TableWalk<'_> {
         let mut may_return = false;
         for rule in self.table.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
             self.steps += 1;
-            let protocol = NftProtocol::of(self.ends.protocol);
-            let Some((matches, verdict)) = self.packet.decide(protocol, Some(self.ends), rule) else { continue };
+            let protocol = NftProtocol::of(self.addresses.protocol);
+            let Some((matches, verdict)) = self.packet.evaluate_rule(protocol, Some(self.addresses), rule) else {
+                continue;
+            };
             let is_sure = matches && is_reached && !may_return;
             let is_readable = depth < MAX_JUMP_DEPTH && self.steps < MAX_STEPS;
 
-            let mut goes_on = !matches;
+            let mut continues = !matches;
             match verdict {
                 ["accept", ..] => self.may_pass = true,
                 ["return", ..] => may_return = true,
                 [verb @ ("jump" | "goto"), to, ..] if is_readable && *to != "{" => {
                     let comes_back = self.may_return(to, is_sure, depth + 1);
-                    goes_on |= comes_back && *verb == "jump";
+                    continues |= comes_back && *verb == "jump";
                     may_return |= comes_back && *verb == "goto";
                 }
                 ["jump" | "goto" | "vmap", ..] => {
@@ -106,7 +108,7 @@ impl TableWalk<'_> {
                 }
                 _ => self.note_drop(chain, Some(rule), is_sure),
             }
-            if !goes_on {
+            if !continues {
                 return may_return;
             }
         }
@@ -143,13 +145,13 @@ mod tests {
             tracking: ConntrackState::Translated,
         };
         let called = "192.0.2.1:5442".parse().ok();
-        let ends = PacketAddresses {
+        let addresses = PacketAddresses {
             protocol: 6,
             source: network(source).unwrap(),
             destination: network("10.52.1.4").unwrap(),
             called,
         };
-        match tables(&listing)[0].judge("FORWARD", &packet, &ends) {
+        match tables(&listing)[0].judge("FORWARD", &packet, &addresses) {
             ChainVerdict::Passes => "passes".to_owned(),
             ChainVerdict::Dropped(cited) => format!("dropped by {cited}"),
             ChainVerdict::Unsure(cited) => format!("perhaps {cited}"),

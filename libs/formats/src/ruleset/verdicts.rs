@@ -1,4 +1,4 @@
-//! The possible verdicts of a table's rules on the first packet of a UDP or TCP flow.
+//! The possible verdicts of an nftables table's rules on the first packet of a UDP or TCP flow.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -108,7 +108,7 @@ pub struct PossibleVerdicts {
     /// It may be dropped. A rule that drops on an unrecognised condition is assumed to be an exception and is ignored.
     pub dropped: bool,
     /// It may reach the end of a chain, or return from it.
-    passed: bool,
+    falls_through: bool,
 }
 
 impl NftTable<'_> {
@@ -128,13 +128,17 @@ impl NftTable<'_> {
         if !self.sees(packet.is_ipv4()) {
             return PossibleVerdicts { accepted: true, ..PossibleVerdicts::default() };
         }
-        let PossibleVerdicts { accepted, dropped, passed } =
-            self.follow(chain, packet, protocol, 0, &mut BTreeMap::new());
+        let PossibleVerdicts { accepted, dropped, falls_through } =
+            self.walk_chain(chain, packet, protocol, 0, &mut BTreeMap::new());
         let drops = self.chains.get(chain).is_some_and(|chain| chain.policy_drops);
-        PossibleVerdicts { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
+        PossibleVerdicts {
+            accepted: accepted || falls_through && !drops,
+            dropped: dropped || falls_through && drops,
+            falls_through: false,
+        }
     }
 
-    fn follow<'s>(
+    fn walk_chain<'s>(
         &'s self,
         chain: &str,
         packet: &PacketPattern<'_>,
@@ -142,40 +146,40 @@ impl NftTable<'_> {
         depth: usize,
         known: &mut BTreeMap<&'s str, PossibleVerdicts>,
     ) -> PossibleVerdicts {
-        const ANY: PossibleVerdicts = PossibleVerdicts { accepted: true, dropped: true, passed: true };
+        const ANY: PossibleVerdicts = PossibleVerdicts { accepted: true, dropped: true, falls_through: true };
         let mut outcomes = PossibleVerdicts::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
-            let Some((is_sure, verdict)) = packet.decide(protocol, None, rule) else { continue };
+            let Some((is_sure, verdict)) = packet.evaluate_rule(protocol, None, rule) else { continue };
             let next = match verdict {
                 ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
                 ["jump" | "goto", to, ..] => match known.get(to) {
                     Some(next) => *next,
                     None if depth >= MAX_JUMP_DEPTH => ANY,
                     None => {
-                        let next = self.follow(to, packet, protocol, depth + 1, known);
+                        let next = self.walk_chain(to, packet, protocol, depth + 1, known);
                         known.insert(to, next);
                         next
                     }
                 },
                 ["accept", ..] => PossibleVerdicts { accepted: true, ..PossibleVerdicts::default() },
-                ["return", ..] => PossibleVerdicts { passed: true, ..PossibleVerdicts::default() },
+                ["return", ..] => PossibleVerdicts { falls_through: true, ..PossibleVerdicts::default() },
                 _ => PossibleVerdicts { dropped: true, ..PossibleVerdicts::default() },
             };
-            let comes_back = next.passed && matches!(verdict, ["jump", ..]);
+            let comes_back = next.falls_through && matches!(verdict, ["jump", ..]);
             outcomes.accepted |= next.accepted;
             outcomes.dropped |= next.dropped && is_sure;
-            outcomes.passed |= next.passed && !comes_back;
+            outcomes.falls_through |= next.falls_through && !comes_back;
             if is_sure && !comes_back {
                 return outcomes;
             }
         }
-        PossibleVerdicts { passed: true, ..outcomes }
+        PossibleVerdicts { falls_through: true, ..outcomes }
     }
 }
 
 impl PacketInterface<'_> {
     /// Whether a rule's interface name, or a pattern ending in `*`, matches this interface.
-    fn is(self, name: &str) -> Option<bool> {
+    fn matches_name(self, name: &str) -> Option<bool> {
         match (self, name.strip_suffix('*')) {
             (Self::Other, _) => Some(false),
             (Self::Named(own), Some(stem)) => Some(own.starts_with(stem)),
@@ -199,10 +203,10 @@ impl PacketPattern<'_> {
 
     /// A rule's verdict with the tokens after it, and whether its conditions certainly match. `None` if they cannot
     /// match or the rule has no verdict.
-    pub(super) fn decide<'r, 'w>(
+    pub(super) fn evaluate_rule<'r, 'w>(
         &self,
         protocol: NftProtocol,
-        ends: Option<&PacketAddresses>,
+        addresses: Option<&PacketAddresses>,
         rule: &'r [&'w str],
     ) -> Option<(bool, &'r [&'w str])> {
         let is_translated = self.tracking == ConntrackState::Translated;
@@ -221,41 +225,49 @@ impl PacketPattern<'_> {
                 | ["prefix" | "level" | "group" | "flags" | "comment" | "packets" | "bytes", _, rest @ ..]
                 | ["xt", "match", "comment", rest @ ..] => (Some(true), rest),
                 [family @ ("ip" | "ip6"), ..] if (*family == "ip") != self.is_ipv4() => return None,
-                ["meta", "nfproto", rest @ ..] => compare(rest, |name| Some((name == "ipv4") == self.is_ipv4())),
-                ["ip" | "ip6", "saddr", rest @ ..] if ends.is_some() => {
-                    compare(rest, |text| covers(text, ends?.source))
+                ["meta", "nfproto", rest @ ..] => {
+                    match_condition(rest, |name| Some((name == "ipv4") == self.is_ipv4()))
                 }
-                ["ip" | "ip6", "daddr", rest @ ..] if ends.is_some() => {
-                    compare(rest, |text| covers(text, ends?.destination))
+                ["ip" | "ip6", "saddr", rest @ ..] if addresses.is_some() => {
+                    match_condition(rest, |text| match_network(text, addresses?.source))
+                }
+                ["ip" | "ip6", "daddr", rest @ ..] if addresses.is_some() => {
+                    match_condition(rest, |text| match_network(text, addresses?.destination))
                 }
                 ["ct", "original", "proto-dst", rest @ ..] => {
-                    compare(rest, |text| Some(ports(text)?.contains(&ends?.called?.port())))
+                    match_condition(rest, |text| Some(ports(text)?.contains(&addresses?.called?.port())))
                 }
                 ["ct", "original", "ip" | "ip6", "daddr", rest @ ..] | ["ct", "original", "daddr", rest @ ..] => {
-                    compare(rest, |text| Some(network(text)?.contains(ends?.called?.ip())))
+                    match_condition(rest, |text| Some(network(text)?.contains(addresses?.called?.ip())))
                 }
                 ["ct", "direction", rest @ ..] => {
-                    compare(rest, |direction| ends?.called.map(|_| direction == "original"))
+                    match_condition(rest, |direction| addresses?.called.map(|_| direction == "original"))
                 }
-                ["ip" | "ip6", "daddr", rest @ ..] => compare(rest, |text| Some(network(text)?.contains(local?))),
-                ["ip" | "ip6", "saddr", rest @ ..] => compare(rest, |text| {
+                ["ip" | "ip6", "daddr", rest @ ..] => {
+                    match_condition(rest, |text| Some(network(text)?.contains(local?)))
+                }
+                ["ip" | "ip6", "saddr", rest @ ..] => match_condition(rest, |text| {
                     let from = network(text)?;
                     (!self.sources.is_empty() && !self.sources.iter().any(|own| own.overlaps(&from))).then_some(false)
                 }),
                 ["fib", "daddr", "type", rest @ ..] => {
-                    compare(rest, |kind| Some(kind == if local.is_some() { "local" } else { "unicast" }))
+                    match_condition(rest, |kind| Some(kind == if local.is_some() { "local" } else { "unicast" }))
                 }
-                ["iif" | "iifname", rest @ ..] => compare(rest, |name| self.input.is(name)),
-                ["oif" | "oifname", rest @ ..] => compare(rest, |name| self.output.is(name)),
-                ["ct", "state", rest @ ..] => compare(rest, |name| Some(name == state)),
+                ["iif" | "iifname", rest @ ..] => match_condition(rest, |name| self.input.matches_name(name)),
+                ["oif" | "oifname", rest @ ..] => match_condition(rest, |name| self.output.matches_name(name)),
+                ["ct", "state", rest @ ..] => match_condition(rest, |name| Some(name == state)),
                 ["ct", "status", rest @ ..] => {
-                    compare(rest, |status| (status == "dnat" || !is_translated).then_some(is_translated))
+                    match_condition(rest, |status| (status == "dnat" || !is_translated).then_some(is_translated))
                 }
                 ["meta", "l4proto", rest @ ..] | ["ip", "protocol", rest @ ..] | ["ip6", "nexthdr", rest @ ..] => {
-                    compare(rest, |token| Some(token == protocol.name || token == protocol.number))
+                    match_condition(rest, |token| Some(token == protocol.name || token == protocol.number))
                 }
-                ["udp" | "tcp" | "th", "dport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &self.ports)),
-                ["udp" | "tcp" | "th", "sport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &CLIENT_PORTS)),
+                ["udp" | "tcp" | "th", "dport", rest @ ..] => {
+                    match_condition(rest, |text| match_ports(&ports(text)?, &self.ports))
+                }
+                ["udp" | "tcp" | "th", "sport", rest @ ..] => {
+                    match_condition(rest, |text| match_ports(&ports(text)?, &CLIENT_PORTS))
+                }
                 [_, rest @ ..] => (None, rest),
             };
             match holds {
@@ -270,7 +282,10 @@ impl PacketPattern<'_> {
 
 /// Whether a condition matches, given what is known about each of the values at the start of `tokens`. Also returns the
 /// remaining tokens.
-fn compare<'r, 'w>(tokens: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
+fn match_condition<'r, 'w>(
+    tokens: &'r [&'w str],
+    matches_value: impl Fn(&str) -> Option<bool>,
+) -> (Option<bool>, &'r [&'w str]) {
     let (is_negated, tokens) = match tokens {
         ["!=", rest @ ..] => (true, rest),
         _ => (false, tokens),
@@ -283,7 +298,7 @@ fn compare<'r, 'w>(tokens: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>)
     };
     let values = values.iter().flat_map(|token| token.split(',')).filter(|value| !value.is_empty());
     // Named sets, and anything else that is not a plain value, tell us nothing.
-    let known = values.map(|value| value.starts_with(char::is_alphanumeric).then(|| is_own(value)).flatten());
+    let known = values.map(|value| value.starts_with(char::is_alphanumeric).then(|| matches_value(value)).flatten());
     let known: Vec<Option<bool>> = known.collect();
     let holds =
         if known.contains(&Some(true)) { Some(true) } else { known.iter().all(Option::is_some).then_some(false) };
@@ -298,7 +313,7 @@ pub fn network(text: &str) -> Option<Prefix> {
 }
 
 /// Whether a rule's network matches a packet whose address may be any in `own`.
-fn covers(text: &str, own: Prefix) -> Option<bool> {
+fn match_network(text: &str, own: Prefix) -> Option<bool> {
     let named = network(text)?;
     if named.overlaps(&own) { named.covers(&own).then_some(true) } else { Some(false) }
 }
@@ -309,7 +324,7 @@ fn ports(text: &str) -> Option<RangeInclusive<u16>> {
 }
 
 /// Whether a rule's ports match a packet whose port may be any in `own`.
-fn has(ports: &RangeInclusive<u16>, own: &RangeInclusive<u16>) -> Option<bool> {
+fn match_ports(ports: &RangeInclusive<u16>, own: &RangeInclusive<u16>) -> Option<bool> {
     if ports.end() < own.start() || own.end() < ports.start() {
         return Some(false);
     }
