@@ -1,4 +1,4 @@
-//! The queue from the workers to the fast path's thread.
+//! The queue of *offers* from the workers to the fast path's thread: flows that the kernel could carry.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ impl OfferQueue {
     }
 
     /// Waits for a wake-up, for `longest` at most, and returns the flows that have come meanwhile.
-    pub(crate) fn gather(&self, longest: Duration) -> Vec<FlowTuple> {
+    pub(crate) fn wait_and_drain(&self, longest: Duration) -> Vec<FlowTuple> {
         let mut waiting = self.waiting.lock();
         if !waiting.1 {
             self.wake_up.wait_for(&mut waiting, longest);

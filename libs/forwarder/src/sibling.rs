@@ -1,4 +1,4 @@
-//! The packets that two processes pass each other while one takes over from the other.
+//! The packets that two processes pass each other while one takes over from the other. Each is the other's *sibling*.
 //!
 //! Both share the underlay's sockets, but only one reads them at a time, and a WireGuard session cannot move. So each passes on
 //! what belongs to the other's sessions. A peer is named by the receiver index that the predecessor gave it.
@@ -27,7 +27,7 @@ const BUFFER_BYTES: usize = 16 << 20;
 /// The receiver index of a packet from the TUN. Real ones have 24 bits.
 pub(crate) const FROM_DEVICE: u32 = u32::MAX;
 
-/// What a message contains.
+/// The kind of a message's content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SiblingMessageKind {
     /// To the successor: the response to one of its handshakes, or a cookie reply.

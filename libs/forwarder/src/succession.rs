@@ -1,4 +1,4 @@
-//! Moves the WireGuard sessions of all peers to a successor without losing a packet.
+//! Moves the WireGuard sessions of all peers to a successor (the process that takes over from a running daemon) without losing a packet.
 //!
 //! The successor shakes hands with the same static key while the predecessor still carries packets. It withholds the keepalive that
 //! would confirm each session, so peers go on sending in the old one (WireGuard paper, section 5.1). After the switch its first packet
@@ -24,13 +24,13 @@ use crate::wireguard::{HANDSHAKE_MAX, WireguardTunnel, receiver_index};
 use crate::worker::WorkerPool;
 
 /// The waits after each initiation. A member has room for seven sessions beside the one in use, and each initiation may take one.
-const WAITS: [Duration; 4] =
+const RETRY_WAITS: [Duration; 4] =
     [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
 /// Foreign peers get only the first waits, because they may have gone to sleep.
 const FOREIGN_ATTEMPTS: usize = 2;
 /// Initiations sent at once, and the pause after them. The responses must fit the predecessor's handshake queue.
 const BURST: usize = 64;
-const PAUSE: Duration = Duration::from_millis(10);
+const BURST_PAUSE: Duration = Duration::from_millis(10);
 /// A peer that still uses an old session after this long has made it after the successor's, and gets another handshake.
 const MOVED_WITHIN: Duration = Duration::from_millis(500);
 
@@ -61,11 +61,11 @@ pub fn make_sessions(
         if now >= burst_at {
             let is_over = |it: &PendingPeer| {
                 let is_member = matches!(it.peer.kind, TunnelPeerKind::Member(_));
-                it.due <= now && it.attempts >= if is_member { WAITS.len() } else { FOREIGN_ATTEMPTS }
+                it.due <= now && it.attempts >= if is_member { RETRY_WAITS.len() } else { FOREIGN_ATTEMPTS }
             };
             silent.extend(awaited.extract_if(|_, it| is_over(it)).map(|(_, it)| it.peer));
             for it in awaited.values_mut().filter(|it| it.due <= now).take(BURST) {
-                (it.due, it.attempts) = (now + WAITS[it.attempts], it.attempts + 1);
+                (it.due, it.attempts) = (now + RETRY_WAITS[it.attempts], it.attempts + 1);
                 let state = &mut *it.peer.state.lock();
                 if let (Some(send_path), Some(tunnel)) = (state.send_path(), state.tunnel.as_mut())
                     && let Some(len) = tunnel.renew(now, &mut out)
@@ -74,10 +74,10 @@ pub fn make_sessions(
                 }
             }
             flush(&mut batch, sockets);
-            burst_at = Instant::now() + PAUSE;
+            burst_at = Instant::now() + BURST_PAUSE;
         }
         let Some(SiblingMessage { content: SiblingMessageKind::Response, receiver, bytes, .. }) =
-            sibling.receive(&mut buffer, Some(PAUSE))?
+            sibling.receive(&mut buffer, Some(BURST_PAUSE))?
         else {
             continue;
         };

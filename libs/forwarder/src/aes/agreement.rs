@@ -1,4 +1,4 @@
-//! The keys of both directions with one member, and how they follow its WireGuard sessions.
+//! The AES keys of both directions with one member, and how they follow its WireGuard sessions.
 //!
 //! Every handshake is followed by new keys, and no key outlives the session in which it was agreed. The caller passes on only messages
 //! that a session has authenticated.

@@ -41,13 +41,13 @@ impl ProgramHooks {
     }
 
     /// Whether the TUN has the program of a daemon with this very fingerprint.
-    pub(super) fn finds_own_name(&self) -> bool {
+    pub(super) fn has_same_fingerprint(&self) -> bool {
         link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, TcHook::Egress)))
     }
 
     /// Replaces the last run's programs with ours. The queues stay, because recreating one interrupts its device.
     pub(super) fn replace_predecessor(&self) -> io::Result<()> {
-        let found = find(|tun| tun == self.interface)?;
+        let found = find_filters(|tun| tun == self.interface)?;
         let outcomes: Vec<io::Result<()>> = found.into_iter().map(|filter| self.attach(filter)).collect();
         outcomes.into_iter().collect()
     }
@@ -66,7 +66,7 @@ impl ProgramHooks {
     }
 
     /// Whether flows can use this underlay device, or the TUN alone.
-    pub(super) fn serve(&mut self, device: Option<u32>) -> bool {
+    pub(super) fn ensure_attached(&mut self, device: Option<u32>) -> bool {
         let Some(device) = device.filter(|_| self.tun.is_ok()) else { return self.tun.is_ok() };
         if !self.devices.contains_key(&device) {
             self.devices.insert(device, self.attach_to_underlay(device));
@@ -124,7 +124,7 @@ impl ProgramHooks {
 /// # Errors
 /// When the kernel refuses.
 pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
-    let found = find(|tun| interface == Some(tun) || !crate::device::exists(tun))?;
+    let found = find_filters(|tun| interface == Some(tun) || !crate::device::exists(tun))?;
     let outcomes: Vec<io::Result<()>> = found.iter().map(|filter| filter.detach()).collect();
     // A device may vanish meanwhile, as the TUN does when its host leaves.
     let is_gone =
@@ -134,7 +134,7 @@ pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
 }
 
 /// The fast path's filters whose TUN matches `is_chosen`.
-fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<TcFilter>> {
+fn find_filters(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<TcFilter>> {
     let is_match = |name: &str| {
         let tun = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(':')?.rsplit_once(':'));
         tun.is_some_and(|(tun, _)| is_chosen(tun))

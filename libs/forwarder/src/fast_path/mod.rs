@@ -1,6 +1,6 @@
 //! The fast path: the kernel carries the packets of flows that the daemon has allowed.
 //!
-//! A worker offers a flow once it is established. The thread `offload` gives it a slot and two entries in the programs'
+//! A worker offers a flow once it is established. The thread `offload` gives it a slot (shared state) and two entries in the programs'
 //! table, and reviews it four times a second. Code that changes the inputs of verdicts calls [`FastPath::revise`]
 //! before it replies. `docs/adr/0022-allowed-flows-run-in-the-kernel.md` gives the reasons.
 
@@ -46,11 +46,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 const REPAIR_EVERY: Duration = Duration::from_secs(2);
 /// Up to this many flows are reviewed by whoever changes the tables, in about a millisecond. Those that stay allowed then never
 /// leave the kernel.
-const REVIEWED_AT_ONCE: usize = 512;
+const MAX_INLINE_REVIEW: usize = 512;
 /// How long the programs of the last run stay after a restart. Peers have agreed on their encapsulation again by then.
 const OVERLAP: Duration = Duration::from_secs(2);
 /// The longest sleep while there is nothing to do.
-const SLEEP: Duration = Duration::from_secs(3600);
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// The overlay's device, as the fast path needs to know it.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ pub struct FastPathStats {
     pub underlay_failure: Option<String>,
 }
 
-/// Whose programs are attached.
+/// The run of the daemon whose programs are attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AttachPhase {
     /// Nobody has looked yet.
@@ -153,7 +153,7 @@ impl FastPath {
 
     /// Lets the next offers wait, without waking for each.
     fn delay_offers(&self) {
-        let offers = self.shared.offers.gather(admission::DELAY);
+        let offers = self.shared.offers.wait_and_drain(admission::DELAY);
         let state = &mut *self.state.lock();
         let now = Instant::now();
         Self::insert_delayed(state, now);
@@ -171,7 +171,7 @@ impl FastPath {
     fn run_once(&self, offers: &[FlowTuple], now: Instant) -> Duration {
         let state = &mut *self.state.lock();
         match state.phase {
-            AttachPhase::Starting => return SLEEP,
+            AttachPhase::Starting => return IDLE_SLEEP,
             AttachPhase::Overlapping(until) if now < until => return until - now,
             AttachPhase::Overlapping(_) => self.attach(state, now),
             AttachPhase::Attached(at) if now >= at + REPAIR_EVERY && (state.table.len() > 0 || !offers.is_empty()) => {
@@ -195,7 +195,7 @@ impl FastPath {
 
         let due = if state.table.is_outdated() { state.cooldown_until.min(state.review_at) } else { state.review_at };
         let due = (state.table.len() > 0).then_some(due).into_iter().chain(state.table.admission.poll_timeout()).min();
-        due.map_or(SLEEP, |due| due.saturating_duration_since(now))
+        due.map_or(IDLE_SLEEP, |due| due.saturating_duration_since(now))
     }
 
     /// Ends the thread.
@@ -208,7 +208,7 @@ impl FastPath {
     /// and are removed at once otherwise. Nothing is attached before this call.
     pub fn begin(&self) {
         let (state, now) = (&mut *self.state.lock(), Instant::now());
-        if state.table.hooks.finds_own_name() {
+        if state.table.hooks.has_same_fingerprint() {
             state.phase = AttachPhase::Overlapping(now + OVERLAP);
             self.may_overlap.store(true, SeqCst);
         } else {
@@ -261,7 +261,7 @@ impl FastPath {
 
     /// Makes sure that the kernel carries only what the current snapshot, services and captures allow.
     pub fn revise(&self) {
-        match self.state.try_lock().filter(|state| state.table.len() <= REVIEWED_AT_ONCE) {
+        match self.state.try_lock().filter(|state| state.table.len() <= MAX_INLINE_REVIEW) {
             Some(mut state) => state.table.review(Instant::now()),
             None => {
                 self.programs.next_generation();
@@ -281,7 +281,7 @@ impl FastPath {
     /// of services are those of the last review.
     pub fn refresh(&self) -> FastPathStats {
         let table = &mut self.state.lock().table;
-        if table.len() <= REVIEWED_AT_ONCE {
+        if table.len() <= MAX_INLINE_REVIEW {
             table.review(Instant::now());
         } else {
             table.count_all(Instant::now());

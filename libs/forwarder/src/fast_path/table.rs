@@ -1,4 +1,7 @@
-//! The flows that are in the kernel: takes new ones in, and reviews each against the active tables.
+//! The flows that the kernel's eBPF fast path carries: takes new ones in, and reviews each against the active tables.
+//!
+//! A flow's *slot* is the state that it shares with the kernel. The kernel carries a direction only while the slot has the current
+//! *generation*, a number that is changed to suspend all flows; 0 means stopped. *Plain* packets are unencrypted ones, in GRE or IPIP.
 //!
 //! A review decides again whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
 
@@ -28,7 +31,7 @@ pub(super) const VALID_FOR: Duration = Duration::from_secs(10);
 /// A flow without packets gives its slot up after this long.
 const IDLE_FOR: Duration = Duration::from_secs(20);
 /// How long a flow that got no answers stays with the daemon.
-const SUSPECTED_FOR: Duration = Duration::from_secs(60);
+const UNANSWERED_BACKOFF: Duration = Duration::from_secs(60);
 /// A member that has restarted may try several of its addresses within this time.
 const ROAMING_WINDOW: Duration = Duration::from_millis(500);
 /// A stopped slot is kept this long, because a program may still be at work on it.
@@ -58,7 +61,7 @@ struct OffloadedFlow {
     /// When its actions last matched the tables.
     confirmed_at: Instant,
     /// When its peer was last seen without an agreed encapsulation.
-    awaited_at: Option<Instant>,
+    renegotiating_at: Option<Instant>,
     /// The peer's underlay address in its actions.
     remote: Option<IpAddr>,
     /// The entry in the programs' table for each direction.
@@ -76,10 +79,10 @@ impl OffloadedFlow {
     fn outlasts_restart(&mut self, snapshot: &Snapshot, now: Instant) -> bool {
         let Some(path) = peer_of(self.origins, snapshot) else { return false };
         if path.awaits_plain {
-            self.awaited_at = Some(now);
+            self.renegotiating_at = Some(now);
         }
         let is_elsewhere = path.plain.is_some_and(|plain| Some(plain.to.ip()) != self.remote);
-        let is_roaming = is_elsewhere && self.awaited_at.is_some_and(|at| now < at + ROAMING_WINDOW);
+        let is_roaming = is_elsewhere && self.renegotiating_at.is_some_and(|at| now < at + ROAMING_WINDOW);
         (path.awaits_plain || is_roaming) && now < self.confirmed_at + VALID_FOR
     }
 }
@@ -112,13 +115,13 @@ pub(super) struct OffloadTable {
     pub(super) next_hops: NextHops,
     pub(super) admission: AdmissionControl,
     flows: Vec<OffloadedFlow>,
-    /// Slots that were used before; those from `unused` on never were.
-    free: Vec<u32>,
-    unused: u32,
+    /// Slots that were used before; those from `first_unused` on never were.
+    free_slots: Vec<u32>,
+    first_unused: u32,
     /// The traffic that the kernel has carried.
     pub(super) counters: EngineCounters,
     /// The generation at the last review of all flows.
-    reviewed: u32,
+    reviewed_generation: u32,
 }
 
 impl OffloadTable {
@@ -138,10 +141,10 @@ impl OffloadTable {
             next_hops,
             admission: AdmissionControl::default(),
             flows: Vec::new(),
-            free: Vec::new(),
-            unused: 0,
+            free_slots: Vec::new(),
+            first_unused: 0,
             counters: EngineCounters::default(),
-            reviewed: 0,
+            reviewed_generation: 0,
         }
     }
 
@@ -157,29 +160,29 @@ impl OffloadTable {
 
     /// Whether flows are waiting to be renewed.
     pub(super) fn is_outdated(&self) -> bool {
-        !self.flows.is_empty() && self.reviewed != self.programs.settings().generation.load(SeqCst)
+        !self.flows.is_empty() && self.reviewed_generation != self.programs.settings().generation.load(SeqCst)
     }
 
     /// Gives the kernel those of the flows that are eligible and get a slot.
     pub(super) fn insert(&mut self, offers: &[FlowTuple], timing: OffloadTiming, now: Instant) {
         let inputs = self.inputs(now);
         if self.flows.is_empty() {
-            self.reviewed = inputs.generation;
+            self.reviewed_generation = inputs.generation;
         }
         for tuple in offers {
-            let fresh = (self.unused < self.programs.capacity).then_some(self.unused);
-            let Some(slot) = self.free.last().copied().or(fresh) else { break };
+            let fresh = (self.first_unused < self.programs.capacity).then_some(self.first_unused);
+            let Some(slot) = self.free_slots.last().copied().or(fresh) else { break };
             let Some(mut flow) = self.admit(*tuple, slot, timing, &inputs) else {
                 self.shared.translator.take_back(tuple, slot, now);
                 continue;
             };
-            if self.free.pop().is_none() {
-                self.unused += 1;
+            if self.free_slots.pop().is_none() {
+                self.first_unused += 1;
             }
             self.review_one(&mut flow, &inputs);
             self.flows.push(flow);
         }
-        self.confirm();
+        self.extend_validity();
     }
 
     fn admit(
@@ -195,10 +198,10 @@ impl OffloadTable {
             return None;
         }
         let planned = self.allowed(&tuple, slot, inputs).map(|allowed| (allowed, self.actions(&allowed, inputs)));
-        let is_taken = |(_, actions): &(_, [Option<FlowAction>; 2])| {
+        let try_insert = |(_, actions): &(_, [Option<FlowAction>; 2])| {
             actions.iter().any(Option::is_some) && self.insert_actions(actions)
         };
-        let Some((AllowedFlow { origins, translation, .. }, actions)) = planned.filter(is_taken) else {
+        let Some((AllowedFlow { origins, translation, .. }, actions)) = planned.filter(try_insert) else {
             self.conntrack.take_back(&tuple, slot, inputs.now + Duration::from_secs(1), inputs.now);
             return None;
         };
@@ -210,7 +213,7 @@ impl OffloadTable {
             origins,
             translation,
             confirmed_at: inputs.now,
-            awaited_at: None,
+            renegotiating_at: None,
             remote: peer_of(origins, &inputs.snapshot).and_then(|path| Some(path.plain?.to.ip())),
             actions,
             counted,
@@ -239,11 +242,11 @@ impl OffloadTable {
             let Some((_, offer_at)) = flow.stopped.filter(|(at, _)| now >= *at + COOLDOWN) else { return true };
             self.shared.translator.take_back(&flow.tuple, flow.slot, now);
             self.conntrack.take_back(&flow.tuple, flow.slot, offer_at, now);
-            self.free.push(flow.slot);
+            self.free_slots.push(flow.slot);
             false
         });
-        (self.flows, self.reviewed) = (flows, inputs.generation);
-        self.confirm();
+        (self.flows, self.reviewed_generation) = (flows, inputs.generation);
+        self.extend_validity();
     }
 
     /// Counts what the kernel has carried. Unlike a review it decides nothing, and only reads the slot of an idle flow.
@@ -252,7 +255,7 @@ impl OffloadTable {
         let mut flows = std::mem::take(&mut self.flows);
         for flow in &mut flows {
             if self.programs.slots.get(flow.slot).is_some_and(|slot| slot.traffic() != flow.counted) {
-                let carried = self.count(flow, &inputs);
+                let carried = self.count_traffic(flow, &inputs);
                 self.conntrack.count_carried(&flow.tuple, flow.slot, carried, now);
             }
         }
@@ -275,7 +278,7 @@ impl OffloadTable {
                 && self.passes_firewall(flow.origins[side], inputs, is_kept_for_restart);
             if runs { inputs.generation } else { 0 }
         });
-        let carried = self.count(flow, inputs);
+        let carried = self.count_traffic(flow, inputs);
         let packets = self.conntrack.renew(&flow.tuple, &SlotRenewal { slot: flow.slot, carried, generations }, now);
         if flow.stopped.is_some() {
             return;
@@ -285,7 +288,7 @@ impl OffloadTable {
         }
         let is_unanswered = packets.is_some_and(|packets| flow.stall_detector.handle_counts(packets, now));
         if is_unanswered && flow.origins != [PacketOrigin::Tun; 2] {
-            self.stop(flow, now, now + SUSPECTED_FOR);
+            self.stop(flow, now, now + UNANSWERED_BACKOFF);
         } else if !is_allowed || packets.is_none() || flow.stall_detector.idle(now) >= IDLE_FOR {
             self.stop(flow, now, now);
         }
@@ -303,13 +306,14 @@ impl OffloadTable {
     fn allowed(&self, tuple: &FlowTuple, slot: u32, inputs: &ReviewInputs) -> Option<AllowedFlow> {
         let (tables, learned) = (&inputs.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
-        let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
-        if inputs.is_captured || tables.policy.depends_on_answers() && may_teach() {
+        let may_be_dns = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
+        if inputs.is_captured || tables.policy.depends_on_answers() && may_be_dns() {
             return None;
         }
         let origins = kernel_may_carry(tables, tuple)?;
-        let scene = NatContext { tables, services: &inputs.services, conntrack: &self.conntrack };
-        let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, inputs.now)?;
+        let nat_context = NatContext { tables, services: &inputs.services, conntrack: &self.conntrack };
+        let translation =
+            self.shared.translator.hand_over(nat_context, tuple, &self.programs.slots, slot, inputs.now)?;
         Some(AllowedFlow { tuple: *tuple, origins, translation, slot })
     }
 
@@ -317,7 +321,7 @@ impl OffloadTable {
     fn actions(&mut self, allowed: &AllowedFlow, inputs: &ReviewInputs) -> [Option<FlowAction>; 2] {
         [0, 1].map(|direction| {
             let action = allowed.action(direction, &inputs.snapshot, self.tun_mtu, &mut self.next_hops);
-            action.filter(|action| self.hooks.serve(action.arrives_at.or(action.leaves_by)))
+            action.filter(|action| self.hooks.ensure_attached(action.arrives_at.or(action.leaves_by)))
         })
     }
 
@@ -335,7 +339,7 @@ impl OffloadTable {
     }
 
     /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.
-    fn count(&mut self, flow: &mut OffloadedFlow, inputs: &ReviewInputs) -> [TrafficCount; 2] {
+    fn count_traffic(&mut self, flow: &mut OffloadedFlow, inputs: &ReviewInputs) -> [TrafficCount; 2] {
         let totals = self.programs.slots.get(flow.slot).map_or(flow.counted, |slot| slot.traffic());
         let before = std::mem::replace(&mut flow.counted, totals);
         let peer = |origin| if let PacketOrigin::Peer(peer) = origin { inputs.snapshot.peer(peer) } else { None };
@@ -358,7 +362,7 @@ impl OffloadTable {
     }
 
     /// Tells the programs that the daemon is alive, or that they need not look at packets.
-    fn confirm(&self) {
+    fn extend_validity(&self) {
         let until = if self.flows.is_empty() { Duration::ZERO } else { since_boot() + VALID_FOR };
         self.programs.settings().valid_until_ns.store(until.as_nanos() as u64, SeqCst);
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::{ConntrackSelector, TrafficCount};
 use overlay_wire::offload::VnetHeader;
 
-use super::{FastPath, FastPathPrograms, REVIEWED_AT_ONCE};
+use super::{FastPath, FastPathPrograms, MAX_INLINE_REVIEW};
 use host::{Host, Output, PEERS};
 use traffic::{Arrival, Conversation, Dice, Kind};
 
@@ -147,7 +147,7 @@ fn random_packets_leave_as_the_daemon_would_send_them() {
 fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
     Twins::test(2, |twins| {
         let mut kept = twins.established(0, 1000);
-        for (place, others) in [(1, 0), (2, REVIEWED_AT_ONCE as u16)] {
+        for (place, others) in [(1, 0), (2, MAX_INLINE_REVIEW as u16)] {
             for other in 0..others {
                 twins.established(0, 3000 + other);
             }

@@ -1,8 +1,9 @@
-//! Learning where the kernel joined packets inside GRE and IPIP, which a raw socket does not tell.
+//! Finds the segment size of packets that the kernel has joined (GRO) inside GRE and IPIP, which a raw socket does not tell.
 //!
 //! With `rx-udp-gro-forwarding` or `rx-gro-list`, a network interface joins inner UDP datagrams, and their boundaries are gone from
 //! the bytes. Every raw socket gets its own copy of each packet, so a second socket runs a filter that keeps only joined packets and
-//! trims each to its segment size. The length of that note is the answer; its time of arrival and its first bytes say which packet
+//! trims each to its segment size. That trimmed copy is a *note*.
+//! Its length is the answer; its time of arrival and its first bytes say which packet
 //! it belongs to. The kernel serves the newest socket first, so the note is there before its packet.
 
 use std::collections::VecDeque;
@@ -22,21 +23,21 @@ use crate::ebpf::{self, ProgramType};
 /// Where `gso_size` lies in `struct __sk_buff` (Linux 5.7).
 const GSO_SIZE: i16 = 176;
 /// A note is this much longer than a segment. No packet has fewer bytes of headers, so there is always enough to trim.
-const HEADERS: usize = 20 + 8;
+const NOTE_OVERHEAD: usize = 20 + 8;
 /// Bytes of a note that are compared with its packet, for clocks that give two packets the same time.
-const COMPARED: usize = 64;
+const COMPARED_BYTES: usize = 64;
 /// Notes that are read ahead. Packets that arrive on different processors may stand in another order on the two sockets.
 const READ_AHEAD: usize = 64;
 /// Notes kept at most; the oldest goes first.
-const KEPT: usize = 4 * READ_AHEAD;
+const MAX_NOTES: usize = 4 * READ_AHEAD;
 /// Calls for notes on behalf of one packet at most.
 const MAX_READS: usize = 4096;
 /// A note that is this much older than the packet in hand has lost its own packet.
-const STALE: Duration = Duration::from_millis(100);
+const STALE_AFTER: Duration = Duration::from_millis(100);
 /// Notes are lost only while their socket is full, and it is read well within this time.
-const RECENT: Duration = Duration::from_secs(1);
+const LOSS_WINDOW: Duration = Duration::from_secs(1);
 /// No packet waits this long, so a note that is further ahead was made before the clock was set back.
-const FUTURE: Duration = Duration::from_secs(10);
+const MAX_TIME_AHEAD: Duration = Duration::from_secs(10);
 
 /// Opens the socket for the notes about a raw socket that is open already.
 ///
@@ -47,8 +48,8 @@ pub fn open(family: UnderlayFamily, protocol: RawProtocol, mark: u32) -> io::Res
     let socket = open_raw(family, protocol, mark).map_err(io::Error::other)?;
     attach_filter(&socket, program.as_fd())?;
     // Discard packets that arrived before the filter was attached.
-    let mut batch = ReceiveBatch::new(KEPT, 1);
-    (0..KEPT).find(|_| batch.receive(socket.as_raw_fd()).is_err());
+    let mut batch = ReceiveBatch::new(MAX_NOTES, 1);
+    (0..MAX_NOTES).find(|_| batch.receive(socket.as_raw_fd()).is_err());
     Ok(socket)
 }
 
@@ -57,20 +58,20 @@ pub fn open(family: UnderlayFamily, protocol: RawProtocol, mark: u32) -> io::Res
 struct SegmentNote {
     arrived: Duration,
     segment: usize,
-    head: [u8; COMPARED],
+    head: [u8; COMPARED_BYTES],
 }
 
 impl SegmentNote {
     fn of(message: &SocketMessage<&[u8]>) -> Option<Self> {
-        let segment = message.bytes.len().checked_sub(HEADERS).filter(|segment| *segment > 0)?;
-        let mut head = [0; COMPARED];
-        let len = message.bytes.len().min(COMPARED);
+        let segment = message.bytes.len().checked_sub(NOTE_OVERHEAD).filter(|segment| *segment > 0)?;
+        let mut head = [0; COMPARED_BYTES];
+        let len = message.bytes.len().min(COMPARED_BYTES);
         head[..len].copy_from_slice(&message.bytes[..len]);
         Some(Self { arrived: message.arrived?, segment, head })
     }
 
     fn is_about(&self, packet: &SocketMessage<&[u8]>) -> bool {
-        let head = &self.head[..(self.segment + HEADERS).min(COMPARED)];
+        let head = &self.head[..(self.segment + NOTE_OVERHEAD).min(COMPARED_BYTES)];
         Some(self.arrived) == packet.arrived && packet.bytes.starts_with(head)
     }
 }
@@ -94,7 +95,14 @@ impl SegmentSizes {
     #[must_use]
     pub fn new(socket: Arc<OwnedFd>) -> Self {
         let batch = ReceiveBatch::new(8, usize::from(u16::MAX));
-        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false, overflows: 0, lost_at: None }
+        Self {
+            socket,
+            batch,
+            notes: VecDeque::with_capacity(MAX_NOTES),
+            is_drained: false,
+            overflows: 0,
+            lost_at: None,
+        }
     }
 
     /// Says that more packets were received, whose notes may not have been read yet.
@@ -113,14 +121,14 @@ impl SegmentSizes {
     #[inline]
     #[must_use]
     pub fn may_have_lost_note(&self, packet: &SocketMessage<&[u8]>) -> bool {
-        self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < RECENT))
+        self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < LOSS_WINDOW))
     }
 
     fn search(&mut self, packet: &SocketMessage<&[u8]>) -> Option<usize> {
         let arrived = packet.arrived?;
         // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
         for _ in 0..MAX_READS {
-            self.notes.retain(|note| note.arrived + STALE > arrived && note.arrived < arrived + FUTURE);
+            self.notes.retain(|note| note.arrived + STALE_AFTER > arrived && note.arrived < arrived + MAX_TIME_AHEAD);
             if let Some(at) = self.notes.iter().position(|note| note.is_about(packet)) {
                 return self.notes.remove(at).map(|note| note.segment);
             }
@@ -139,7 +147,7 @@ impl SegmentSizes {
         let has_overflowed = overflows != Some(self.overflows);
         self.overflows = overflows.unwrap_or(self.overflows);
         for note in (0..count).filter_map(|i| SegmentNote::of(&self.batch.message(i)?)) {
-            let is_full = self.notes.len() == KEPT;
+            let is_full = self.notes.len() == MAX_NOTES;
             if is_full {
                 self.notes.pop_front();
             }
@@ -183,7 +191,7 @@ fn program(family: UnderlayFamily, protocol: RawProtocol) -> Vec<u64> {
     code.jump(JumpCondition::Always, R0, 0, compare).place(ipv6);
     sum_pseudo_header(&mut code, &IPV6, note);
     code.place(compare).with_register(AluOperation::Xor, R0, R8).jump(JumpCondition::Equal, R0, 0, none);
-    code.place(note).with_register(AluOperation::Move, R0, R9).with(AluOperation::Add, R0, HEADERS as i32).exit();
+    code.place(note).with_register(AluOperation::Move, R0, R9).with(AluOperation::Add, R0, NOTE_OVERHEAD as i32).exit();
     code.place(none).with(AluOperation::Move, R0, 0).exit();
     code.finish()
 }

@@ -27,7 +27,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// Most packets sent in one iteration.
 const PER_ITERATION: usize = 64;
 /// Slots for pairs of addresses. A collision only costs a packet one more iteration.
-const PAIRS: usize = 256;
+const PAIR_SLOTS: usize = 256;
 
 /// A next hop that stays valid when the snapshot changes.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ pub(super) enum DeferredTarget {
 /// A packet and the time at which it is due.
 #[derive(Debug)]
 struct DeferredPacket {
-    leaves: Instant,
+    due_at: Instant,
     /// Keeps packets in order that are due at the same time.
     number: u64,
     pair: u8,
@@ -67,7 +67,7 @@ impl PartialOrd for DeferredPacket {
 impl Ord for DeferredPacket {
     /// The first to leave is the greatest.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.leaves, other.number).cmp(&(self.leaves, self.number))
+        (other.due_at, other.number).cmp(&(self.due_at, self.number))
     }
 }
 
@@ -76,20 +76,20 @@ impl Ord for DeferredPacket {
 pub(super) struct DeferredQueue {
     heap: BinaryHeap<DeferredPacket>,
     /// Packets for peers that became due while an underlay socket was full.
-    aside: Vec<DeferredPacket>,
-    used: usize,
+    blocked_packets: Vec<DeferredPacket>,
+    used_bytes: usize,
     number: u64,
     /// The number of queued packets per pair of addresses.
-    pairs: [u16; PAIRS],
+    pairs: [u16; PAIR_SLOTS],
 }
 
 impl Default for DeferredQueue {
     fn default() -> Self {
-        Self { heap: BinaryHeap::new(), aside: Vec::new(), used: 0, number: 0, pairs: [0; PAIRS] }
+        Self { heap: BinaryHeap::new(), blocked_packets: Vec::new(), used_bytes: 0, number: 0, pairs: [0; PAIR_SLOTS] }
     }
 }
 
-/// The slot of a packet's addresses among [`PAIRS`].
+/// The slot of a packet's addresses among [`PAIR_SLOTS`].
 fn pair_of(packet: &[u8]) -> u8 {
     let is_ipv6 = packet.first().is_some_and(|byte| byte >> 4 == 6);
     let addresses = packet.get(if is_ipv6 { 8..40 } else { 12..20 }).unwrap_or_default();
@@ -98,13 +98,13 @@ fn pair_of(packet: &[u8]) -> u8 {
 
 impl DeferredQueue {
     /// When the next packet is due.
-    pub(super) fn next(&self) -> Option<Instant> {
-        self.heap.peek().map(|entry| entry.leaves)
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.heap.peek().map(|entry| entry.due_at)
     }
 
     /// Whether a packet is due.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.next().is_some_and(|next| next <= now)
+        self.next_due().is_some_and(|next_due| next_due <= now)
     }
 
     /// Whether a packet that left now would overtake others between the same addresses.
@@ -116,21 +116,21 @@ impl DeferredQueue {
     fn insert<'a>(
         &mut self,
         buffers: &mut BufferPool,
-        leaves: Instant,
+        due_at: Instant,
         target: DeferredTarget,
         vnet: VnetHeader,
         parts: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> bool {
         let capacity = BufferPool::capacity_for(parts.clone().map(<[u8]>::len).sum());
-        if capacity.is_none_or(|capacity| self.used + capacity > MAX_BYTES) {
+        if capacity.is_none_or(|capacity| self.used_bytes + capacity > MAX_BYTES) {
             return false;
         }
         let Some(packet) = buffers.copy(parts) else { return false };
         let pair = pair_of(packet.bytes());
         self.pairs[usize::from(pair)] += 1;
-        self.used += packet.capacity();
+        self.used_bytes += packet.capacity();
         self.number += 1;
-        self.heap.push(DeferredPacket { leaves, number: self.number, pair, target, vnet, packet });
+        self.heap.push(DeferredPacket { due_at, number: self.number, pair, target, vnet, packet });
         true
     }
 
@@ -140,21 +140,21 @@ impl DeferredQueue {
         }
         let entry = self.heap.pop()?;
         self.pairs[usize::from(entry.pair)] -= 1;
-        self.used -= entry.packet.capacity();
+        self.used_bytes -= entry.packet.capacity();
         Some(entry)
     }
 
     /// Sets aside due packets for peers, so that packets for the device behind them can leave.
     fn set_aside(&mut self, now: Instant) {
-        let is_stuck = |entry: &DeferredPacket| entry.leaves <= now && matches!(entry.target, DeferredTarget::Peer(..));
+        let is_stuck = |entry: &DeferredPacket| entry.due_at <= now && matches!(entry.target, DeferredTarget::Peer(..));
         while self.heap.peek().is_some_and(is_stuck) {
-            self.aside.extend(self.heap.pop());
+            self.blocked_packets.extend(self.heap.pop());
         }
     }
 
     /// Puts back the packets that were set aside, once the underlay has space again.
     pub(super) fn resume(&mut self) {
-        self.heap.extend(self.aside.drain(..));
+        self.heap.extend(self.blocked_packets.drain(..));
     }
 }
 
@@ -225,10 +225,10 @@ mod tests {
     use super::*;
     use crate::peers::TunnelPeerKind;
 
-    fn insert(deferred: &mut DeferredQueue, leaves: Instant, bytes: &[u8]) -> bool {
+    fn insert(deferred: &mut DeferredQueue, due_at: Instant, bytes: &[u8]) -> bool {
         deferred.insert(
             &mut BufferPool::default(),
-            leaves,
+            due_at,
             DeferredTarget::Device,
             VnetHeader::default(),
             std::iter::once(bytes),
@@ -239,27 +239,27 @@ mod tests {
     fn packets_leave_in_time_and_in_order() {
         let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let ms = Duration::from_millis;
-        for (leaves, byte) in [(20, 1), (10, 2), (10, 3), (30, 4)] {
-            assert!(insert(&mut deferred, now + ms(leaves), &[byte]));
+        for (due_at, byte) in [(20, 1), (10, 2), (10, 3), (30, 4)] {
+            assert!(insert(&mut deferred, now + ms(due_at), &[byte]));
         }
-        assert_eq!(deferred.next(), Some(now + ms(10)));
+        assert_eq!(deferred.next_due(), Some(now + ms(10)));
         assert!(deferred.pop_due(now + ms(9)).is_none());
         let order: Vec<u8> =
             std::iter::from_fn(|| deferred.pop_due(now + ms(20)).map(|entry| entry.packet.bytes()[0])).collect();
         assert_eq!(order, [2, 3, 1]);
-        assert_eq!(deferred.next(), Some(now + ms(30)));
+        assert_eq!(deferred.next_due(), Some(now + ms(30)));
     }
 
     #[test]
     fn only_packets_between_the_same_addresses_wait_for_each_other() {
         let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
-        let (packet, leaves) = (datagram(0), now + Duration::from_millis(10));
+        let (packet, due_at) = (datagram(0), now + Duration::from_millis(10));
         let mut other = packet.clone();
         other[15] += 1;
-        assert!(insert(&mut deferred, leaves, &packet));
+        assert!(insert(&mut deferred, due_at, &packet));
         assert!(!deferred.would_overtake(&packet, now), "a limit that lets it go first was lifted");
-        assert!(deferred.would_overtake(&packet, leaves) && !deferred.would_overtake(&other, leaves));
-        assert!(deferred.pop_due(leaves).is_some() && !deferred.would_overtake(&packet, leaves));
+        assert!(deferred.would_overtake(&packet, due_at) && !deferred.would_overtake(&other, due_at));
+        assert!(deferred.pop_due(due_at).is_some() && !deferred.would_overtake(&packet, due_at));
     }
 
     #[test]
@@ -300,7 +300,7 @@ mod tests {
         let kept = (0..1000).filter(|_| insert(&mut deferred, now, &packet)).count();
         assert_eq!(Some(kept), BufferPool::capacity_for(MAX_PACKET).map(|capacity| (32 << 20) / capacity));
         while deferred.pop_due(now).is_some() {}
-        assert_eq!(deferred.used, 0);
+        assert_eq!(deferred.used_bytes, 0);
         assert!(insert(&mut deferred, now, &packet));
         assert!(!insert(&mut deferred, now, &vec![0; MAX_PACKET + 2]), "larger than any packet");
     }

@@ -1,4 +1,5 @@
 //! Writes to the TUN device: super-packets go whole if the kernel accepts them, and in segments otherwise.
+//! A *super-packet* is several segments of one flow behind one header (GSO).
 
 use std::io::{self, IoSlice};
 use std::time::Instant;
@@ -22,7 +23,7 @@ const GUARANTEED_DATAGRAMS: usize = 64;
 impl Worker {
     /// Chooses which kinds of super-packet may be written whole in this iteration.
     #[inline]
-    pub(super) fn choose_joining(&mut self, now: Instant) {
+    pub(super) fn choose_coalesce_mode(&mut self, now: Instant) {
         let offered = self.queue.as_ref().map_or(CoalesceMode::Off, |queue| queue.joining());
         self.joining = self.shared.offload_faults.allow(offered, || self.shared.millis(now));
     }
@@ -45,15 +46,15 @@ impl Worker {
 
     /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.
     pub(super) fn write_device(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) {
-        let is_taken = match header.gso {
+        let is_accepted_whole = match header.gso {
             GsoKind::None => true,
             GsoKind::Udp => self.joining == CoalesceMode::TcpAndUdp,
             GsoKind::TcpV4 | GsoKind::TcpV6 => self.joining != CoalesceMode::Off,
         };
-        if !is_taken {
-            self.write_cut(header, packet);
+        if !is_accepted_whole {
+            self.write_segments(header, packet);
         } else if let Err(error) = self.write_whole(header, packet) {
-            self.write_failed(header, packet, &error);
+            self.handle_write_error(header, packet, &error);
         }
     }
 
@@ -75,11 +76,11 @@ impl Worker {
     /// Some kernels advertise super-packets and then reject certain ones as invalid. Nothing is lost: the segments are
     /// written one by one.
     #[cold]
-    fn write_failed(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>], error: &io::Error) {
+    fn handle_write_error(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>], error: &io::Error) {
         let segments = header.segments(packet.iter().map(|part| part.len()).sum());
         if header.gso != GsoKind::None && error.raw_os_error() == Some(libc::EINVAL) {
             let is_fault = header.gso != GsoKind::Udp || segments <= GUARANTEED_DATAGRAMS;
-            if self.write_cut(header, packet) && is_fault {
+            if self.write_segments(header, packet) && is_fault {
                 self.shared.offload_faults.refused.note(self.shared.millis(Instant::now()));
                 self.joining = CoalesceMode::Off;
             }
@@ -92,7 +93,7 @@ impl Worker {
     }
 
     /// Cuts a super-packet and writes its segments. Returns whether the device took them all.
-    fn write_cut(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) -> bool {
+    fn write_segments(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) -> bool {
         let (mut gathered, mut buffer) = (std::mem::take(&mut self.gathered), std::mem::take(&mut self.segment_buffer));
         gathered.clear();
         packet.iter().for_each(|part| gathered.extend_from_slice(part));
@@ -107,7 +108,7 @@ impl Worker {
                     let (plain, segment) = (VnetHeader::default(), [IoSlice::new(&buffer[..len])]);
                     if let Err(error) = self.write_whole(&plain, &segment) {
                         has_taken_all = false;
-                        self.write_failed(&plain, &segment, &error);
+                        self.handle_write_error(&plain, &segment, &error);
                     }
                 }
             }

@@ -310,7 +310,7 @@ impl Worker {
         let snapshot = self.shared.snapshot.load();
         self.watch.polling.limit = snapshot.poll;
         self.refresh_services(now);
-        self.choose_joining(now);
+        self.choose_coalesce_mode(now);
 
         // Deferred packets go before those that arrive now.
         let deferred = self.send_deferred(&snapshot, now);
@@ -398,7 +398,7 @@ impl Worker {
     fn sleep(&mut self, now: Instant) {
         let mut timeout = self.upkeep_timeout(now);
         // Only deferred packets need a wake-up that is finer than a millisecond, and so a fresh reading of the clock.
-        let next_deferred = self.deferred.next();
+        let next_deferred = self.deferred.next_due();
         if let Some(due) = next_deferred {
             timeout = timeout.min(due.saturating_duration_since(Instant::now()));
         }
@@ -485,7 +485,7 @@ impl Worker {
 
     /// Reports the decisions of rules with `log` or `audit`, if a report is due.
     fn report_rules(&mut self, now: Instant) {
-        let due = self.decisions.due(now, |events| self.engine.take_rule_events(events));
+        let due = self.decisions.take_due_report(now, |events| self.engine.take_rule_events(events));
         let Some((events, suppressed)) = due else { return };
 
         let decisions = events.len() as u64 + suppressed;

@@ -1,4 +1,4 @@
-//! Decides whether a worker looks for the next packet before it sleeps, which saves the time that waking it takes.
+//! Busy polling: decides whether a worker looks for the next packet before it sleeps, which saves the time that waking it takes.
 //!
 //! It does so only after several short waits in a row, so rare packets cost nothing, and not during bulk transfers, which gain nothing.
 //! Between two looks it yields its processor. If another program then keeps that for long, the worker would have been quicker asleep,
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use super::load::BULK_SEGMENTS;
 
 /// The short waits in a row after which polling begins. A probe and its answer cause fewer.
-const STREAK: u8 = 8;
+const MIN_SHORT_WAITS: u8 = 8;
 /// A look that comes this much too late shows that the processor is in demand.
-const DISPLACED: Duration = Duration::from_millis(1);
+const PREEMPTED_AFTER: Duration = Duration::from_millis(1);
 /// The pause that follows, as a multiple of the time lost, and at most.
 const PAUSE_FACTOR: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -20,37 +20,37 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct BusyPoller {
     /// The longest poll; zero for none.
     pub(super) limit: Duration,
-    streak: u8,
+    short_waits: u8,
     paused_until: Option<Instant>,
 }
 
 impl BusyPoller {
     /// Whether a wait that begins now starts with a poll.
     pub(super) fn is_worthwhile(&self, now: Instant) -> bool {
-        self.streak >= STREAK && self.paused_until.is_none_or(|until| now >= until)
+        self.short_waits >= MIN_SHORT_WAITS && self.paused_until.is_none_or(|until| now >= until)
     }
 
     /// Notes a packet or super-packet.
     #[inline]
     pub(super) fn handle_packet(&mut self, segments: u32) {
         if segments >= BULK_SEGMENTS {
-            self.streak = 0;
+            self.short_waits = 0;
         }
     }
 
     /// Notes how long a poll took that began at `began`.
     pub(super) fn handle_poll(&mut self, took: Duration, began: Instant) {
         if took >= self.limit {
-            self.streak = 0;
+            self.short_waits = 0;
         }
-        if took > self.limit + DISPLACED {
+        if took > self.limit + PREEMPTED_AFTER {
             self.paused_until = Some(began + MAX_PAUSE.min(took * PAUSE_FACTOR));
         }
     }
 
     /// Notes how long a whole wait took. A sleeping worker wakes late, so twice the limit still counts as short.
     pub(super) fn handle_wait(&mut self, took: Duration) {
-        self.streak = if took < 2 * self.limit { self.streak.saturating_add(1) } else { 0 };
+        self.short_waits = if took < 2 * self.limit { self.short_waits.saturating_add(1) } else { 0 };
     }
 }
 
@@ -66,18 +66,20 @@ mod tests {
             (0..waits).for_each(|_| polling.handle_wait(short));
             polling
         };
-        assert!(!after(short, STREAK - 1).is_worthwhile(now) && !after(Duration::ZERO, 100).is_worthwhile(now));
+        assert!(
+            !after(short, MIN_SHORT_WAITS - 1).is_worthwhile(now) && !after(Duration::ZERO, 100).is_worthwhile(now)
+        );
         let polls_after = |event: fn(&mut BusyPoller, Instant)| {
-            let mut polling = after(2 * short, STREAK);
+            let mut polling = after(2 * short, MIN_SHORT_WAITS);
             event(&mut polling, now);
             polling.is_worthwhile(now)
         };
         assert!(polls_after(|it, now| it.handle_poll(it.limit / 2, now)) && polls_after(|it, _| it.handle_packet(2)));
         assert!(!polls_after(|it, now| it.handle_poll(it.limit, now)), "a poll in vain");
         assert!(!polls_after(|it, _| it.handle_wait(3 * it.limit)) && !polls_after(|it, _| it.handle_packet(45)));
-        let mut displaced = after(short, STREAK);
-        displaced.handle_poll(2 * DISPLACED, now);
-        (0..STREAK).for_each(|_| displaced.handle_wait(short));
-        assert!(!displaced.is_worthwhile(now + DISPLACED) && displaced.is_worthwhile(now + MAX_PAUSE));
+        let mut displaced = after(short, MIN_SHORT_WAITS);
+        displaced.handle_poll(2 * PREEMPTED_AFTER, now);
+        (0..MIN_SHORT_WAITS).for_each(|_| displaced.handle_wait(short));
+        assert!(!displaced.is_worthwhile(now + PREEMPTED_AFTER) && displaced.is_worthwhile(now + MAX_PAUSE));
     }
 }

@@ -35,7 +35,7 @@ impl Worker {
         let snapshot = self.shared.snapshot.load_full();
         self.pass_pending_on(&snapshot);
         let _ = done.send(());
-        while let Some(due) = self.deferred.next().filter(|due| *due < began + DEFERRED_WITHIN) {
+        while let Some(due) = self.deferred.next_due().filter(|due| *due < began + DEFERRED_WITHIN) {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             self.send_deferred(&snapshot, Instant::now());
             self.transmitter.flush();
