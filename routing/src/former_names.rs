@@ -79,3 +79,11 @@ impl crate::membership::Issuer {
         self.remaining_capacity()
     }
 }
+
+impl<'a> crate::peering::KeyOwners<'a> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn other_holder(&self, key: &crate::peering::WireguardKey, member: overlay_wire::HostId) -> Option<&'a str> {
+        self.other_owner(key, member)
+    }
+}

@@ -1,4 +1,4 @@
-//! Which Kubernetes namespace has which host name, among the routes of one Gateway or among the Ingresses.
+//! Records which Kubernetes namespace owns which host name, among the routes of one Gateway or among the Ingresses.
 //!
 //! A name belongs to the namespace that has named it first, and a wildcard also reserves the names below it that nobody had before.
 
@@ -20,7 +20,7 @@ pub struct HostClaims(HostNameMap<HostOwner>);
 #[derive(Debug)]
 struct HostOwner {
     namespace: Box<str>,
-    guests: Vec<String>,
+    shared_with: Vec<String>,
 }
 
 impl HostClaims {
@@ -28,7 +28,7 @@ impl HostClaims {
     #[must_use]
     pub fn obstacle(&self, name: &str, namespace: &str) -> Option<&str> {
         let owner = self.0.find(name)?;
-        let is_guest = owner.guests.iter().any(|guest| guest == "*" || guest == namespace);
+        let is_guest = owner.shared_with.iter().any(|guest| guest == "*" || guest == namespace);
         (*owner.namespace != *namespace && !is_guest).then_some(&owner.namespace)
     }
 
@@ -38,9 +38,9 @@ impl HostClaims {
         self.0.get(name).is_some_and(|owner| *owner.namespace == *namespace)
     }
 
-    /// The namespace of each name.
+    /// The namespace that owns each name.
     #[must_use]
-    pub fn holders(&self) -> BTreeMap<String, String> {
+    pub fn owners(&self) -> BTreeMap<String, String> {
         self.0.entries().map(|(name, owner)| (name, owner.namespace.to_string())).collect()
     }
 
@@ -50,13 +50,13 @@ impl HostClaims {
         if name == ANY_HOST || known.is_some_and(|it| *it.namespace != *namespace || shared.is_empty()) {
             return;
         }
-        let mut guests = known.map(|owner| owner.guests.clone()).unwrap_or_default();
-        guests.extend(shared.split(',').map(str::trim).filter(|guest| !guest.is_empty()).map(str::to_owned));
-        self.0.insert(name, HostOwner { namespace: namespace.into(), guests });
+        let mut shared_with = known.map(|owner| owner.shared_with.clone()).unwrap_or_default();
+        shared_with.extend(shared.split(',').map(str::trim).filter(|guest| !guest.is_empty()).map(str::to_owned));
+        self.0.insert(name, HostOwner { namespace: namespace.into(), shared_with });
     }
 }
 
-/// Why a name is refused, and what would allow it.
+/// Explains why a name is refused, and what would allow it.
 #[must_use]
 pub fn refusal(name: &str, owner: &str) -> String {
     format!(

@@ -1,6 +1,6 @@
 //! Closed sites, which refuse every request.
 //!
-//! One takes the place of a definition that a host cannot read, because the previous version may lack a guard. It still names the
+//! One takes the place of a definition that a host cannot read, because the previous version may lack a protection. It still names the
 //! site's services, since their hosts have to admit the proxies that can read it.
 
 use std::collections::BTreeSet;

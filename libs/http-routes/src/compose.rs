@@ -1,7 +1,9 @@
-//! Makes one ordinary site of a definition, the shared settings that it and its labels name, and the paths that labels claim.
+//! Merges a site's definition, the named *sets* of shared settings that apply to it, and the paths that containers' labels claim,
+//! into one ordinary site.
 //!
-//! The definition and each set are *layers*. Each layer picks its own rule for a request, and the request gets the guards of all those
-//! rules. Where one rule cannot express that, the path is closed. docs/adr/0041-layers-of-a-site.md has the reasons.
+//! The definition and each set are *layers*. Each layer picks its own rule for a request, and the request gets the guards
+//! (access checks) of all those rules. Where one rule cannot express that, the path is *closed*: it refuses every request.
+//! docs/adr/0041-layers-of-a-site.md has the reasons.
 
 mod closed_reason;
 mod layer;
@@ -97,7 +99,7 @@ fn closed(recipe: &SiteRecipe, reason: ClosedReason) -> ComposedSite {
     add_privacy(recipe, &mut table);
     // Any of its lists keeps the name from external clients and from the public logs.
     let of_sets = recipe.usable_sets().filter_map(|(_, set)| set.visitors());
-    if let Some(list) = of_sets.chain(recipe.label_lists()).next() {
+    if let Some(list) = of_sets.chain(recipe.label_visitor_lists()).next() {
         table.entry("visitors").or_insert(if list.is_empty() { json!(crate::closed::NOBODY) } else { json!(list) });
     }
     table.extend(refusing_keys());
@@ -121,7 +123,8 @@ fn add_privacy(recipe: &SiteRecipe, table: &mut KeyTable) {
 fn add_visitors(recipe: &SiteRecipe, base: &RuleLayer, table: &mut KeyTable) -> Result<(), ClosedReason> {
     let own: BTreeSet<VisitorEntry> = base.site.settings.visitors.iter().cloned().collect();
     let mut is_by_label = own.is_empty();
-    let mut lists: Vec<_> = Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_lists()).collect();
+    let mut lists: Vec<_> =
+        Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_visitor_lists()).collect();
     for (name, set) in recipe.usable_sets() {
         let Some(list) = set.visitors() else { continue };
         is_by_label &= !recipe.base.settings.contains(name);

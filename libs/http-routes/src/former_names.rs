@@ -157,3 +157,11 @@ pub(crate) mod values {
 pub(crate) mod variables {
     pub use crate::variables::NginxText as Text;
 }
+
+impl crate::claims::HostClaims {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holders(&self) -> std::collections::BTreeMap<String, String> {
+        self.owners()
+    }
+}

@@ -1,4 +1,4 @@
-//! Compares the guards of two versions of a site.
+//! Compares the *guards* of two versions of a site: protections such as logins, address lists, rate limits and TLS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -155,7 +155,7 @@ fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'
 }
 
 fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
-    let admits_more = !old.sources.is_empty() && (new.sources.is_empty() || !cover(&old.sources, &new.sources));
+    let admits_more = !old.sources.is_empty() && (new.sources.is_empty() || !ranges_cover(&old.sources, &new.sources));
 
     // The way to another server, such as the pages of a login, takes nothing from that to the old one.
     let is_comparable = old.to.0.iter().any(|(one, _)| new.to.0.iter().any(|(other, _)| is_same_server(one, other)));
@@ -164,11 +164,11 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
 
     let keys = [
         ("sources", admits_more),
-        ("deny_sources", !cover(&new.deny_sources, &old.deny_sources)),
+        ("deny_sources", !ranges_cover(&new.deny_sources, &old.deny_sources)),
         ("basic_auth", !old.basic_auth.is_empty() && new.basic_auth.is_empty()),
         ("jwt", old.jwt.is_some() && new.jwt.is_none()),
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
-        ("skip_login", old.authenticates() && new.authenticates() && !cover(&old.skip_login, &new.skip_login)),
+        ("skip_login", old.authenticates() && new.authenticates() && !ranges_cover(&old.skip_login, &new.skip_login)),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
         ("tls", was > BackendEncryption::None && is == BackendEncryption::None),
         ("tls.verify", was == BackendEncryption::Verified && is == BackendEncryption::Unverified),
@@ -201,7 +201,7 @@ impl BackendEncryption {
     }
 }
 
-fn cover(wide: &[Range], narrow: &[Range]) -> bool {
+fn ranges_cover(wide: &[Range], narrow: &[Range]) -> bool {
     narrow.iter().all(|inner| wide.iter().any(|outer| outer.0.covers(&inner.0)))
 }
 

@@ -62,7 +62,7 @@ keyed! {
         pub proxies: Vec<String> => Connection List,
         /// Whether only clients inside the overlay reach it.
         pub private: bool => Connection Single,
-        /// Who may open it; everybody if empty.
+        /// The clients that may open it; everybody if empty.
         pub visitors: Vec<VisitorEntry> => Connection List,
         /// The treatment of plain HTTP.
         pub http: PlainHttp => Request Single,

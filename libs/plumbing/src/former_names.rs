@@ -82,3 +82,25 @@ pub(crate) mod tables_shortcut {
 pub(crate) mod uplinks {
     pub use crate::uplinks::{OverlayResources as Ours, UplinkScanner as Uplinks};
 }
+
+impl crate::lease::Lease {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holder(&self, now: SystemTime) -> crate::ipam::IpamOwner {
+        self.ipam_owner(now)
+    }
+}
+
+impl crate::ports::PortStore {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holder(
+        &self,
+        host_ip: Option<std::net::IpAddr>,
+        ipv4: bool,
+        protocol: overlay_control::api::PortProtocol,
+        number: u16,
+    ) -> Option<&overlay_control::api::PublishedPort> {
+        self.conflicting_port(host_ip, ipv4, protocol, number)
+    }
+}

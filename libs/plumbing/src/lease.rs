@@ -166,7 +166,7 @@ impl Lease {
 
     /// Returns why its addresses are not free.
     #[must_use]
-    pub fn holder(&self, now: SystemTime) -> IpamOwner {
+    pub fn ipam_owner(&self, now: SystemTime) -> IpamOwner {
         match self.state {
             LeaseState::Prepared | LeaseState::Committed => IpamOwner::Endpoint(self.name.clone()),
             LeaseState::Cooling => {
@@ -346,8 +346,9 @@ impl LeaseStore {
     #[must_use]
     pub fn taken(&self, now: SystemTime) -> BTreeMap<IpAddr, IpamOwner> {
         let leases = self.cooling.values().chain(self.live.values());
-        let mut taken: BTreeMap<IpAddr, IpamOwner> =
-            leases.flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.holder(now)))).collect();
+        let mut taken: BTreeMap<IpAddr, IpamOwner> = leases
+            .flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.ipam_owner(now))))
+            .collect();
         let kept = self.of_absent_proxy().into_iter().flat_map(|lease| &lease.addresses);
         taken.extend(kept.map(|address| (*address, IpamOwner::Proxy)));
         taken

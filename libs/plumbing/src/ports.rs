@@ -98,7 +98,7 @@ impl PortStore {
 
     /// The published port that conflicts with a new one.
     #[must_use]
-    pub fn holder(
+    pub fn conflicting_port(
         &self,
         host_ip: Option<IpAddr>,
         ipv4: bool,
@@ -129,8 +129,9 @@ impl PortStore {
         let begin =
             u32::try_from(self.ports.len()).unwrap_or_default().wrapping_mul(7919) + u32::from(request.target.port());
         let candidates = (0..count).map(|step| first + ((begin + step) % count) as u16);
-        let is_unpublished =
-            |number: &u16| self.holder(host_ip, request.target.is_ipv4(), request.protocol, *number).is_none();
+        let is_unpublished = |number: &u16| {
+            self.conflicting_port(host_ip, request.target.is_ipv4(), request.protocol, *number).is_none()
+        };
         candidates
             .filter(is_unpublished)
             .find(|number| !is_taken(*number))
@@ -332,7 +333,7 @@ mod tests {
         ports.add(publication(Some("192.0.2.1"), 80, "10.42.1.4:80", None)).unwrap();
         ports.add(publication(None, 81, "10.42.1.4:80", None)).unwrap();
         let ip = |text: &str| Some(text.parse().unwrap());
-        let held = |host_ip, ipv4, protocol, port| ports.holder(host_ip, ipv4, protocol, port).is_some();
+        let held = |host_ip, ipv4, protocol, port| ports.conflicting_port(host_ip, ipv4, protocol, port).is_some();
         assert!(held(ip("192.0.2.1"), true, PortProtocol::Tcp, 80) && held(None, true, PortProtocol::Tcp, 80));
         assert!(held(ip("192.0.2.9"), true, PortProtocol::Tcp, 81));
         assert!(!held(ip("192.0.2.2"), true, PortProtocol::Tcp, 80));

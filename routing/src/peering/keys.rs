@@ -52,7 +52,7 @@ impl<'a> KeyOwners<'a> {
 
     /// The name of the peer that holds a key, unless it is this member.
     #[must_use]
-    pub fn other_holder(&self, key: &WireguardKey, member: HostId) -> Option<&'a str> {
+    pub fn other_owner(&self, key: &WireguardKey, member: HostId) -> Option<&'a str> {
         self.0.get(key).filter(|owner| owner.host != Some(member)).map(|owner| owner.name)
     }
 
@@ -131,7 +131,7 @@ mod tests {
             order.into_iter().for_each(|claim| owners.insert(KEY, claim));
             let name = owners.0[&KEY].name;
             for claim in order {
-                let refused = claim.host.and_then(|host| owners.other_holder(&KEY, host));
+                let refused = claim.host.and_then(|host| owners.other_owner(&KEY, host));
                 assert_eq!(refused, (claim.name != name && claim.host.is_some()).then_some(name));
             }
             name

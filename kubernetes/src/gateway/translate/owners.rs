@@ -19,7 +19,7 @@ impl HostnameOwners {
     pub(in crate::gateway) fn of(cache: &TranslationCache) -> Self {
         let of_ingresses = cache.ingresses.iter().filter_map(|(proxies, cache)| Some((proxies, cache.claims()?)));
         let all = cache.claims.iter().chain(of_ingresses);
-        Self(all.map(|(proxies, claims)| (proxies.to_string(), claims.holders())).collect())
+        Self(all.map(|(proxies, claims)| (proxies.to_string(), claims.owners())).collect())
     }
 
     /// Another release may hash differently, which costs only a needless copy.

@@ -176,7 +176,7 @@ impl RouteBuilder<'_> {
             route.mtu = ASSUMED_MTU;
         }
         if let Some(record) = &view.host_record {
-            match self.key_owners.other_holder(&record.wireguard_key, view.host) {
+            match self.key_owners.other_owner(&record.wireguard_key, view.host) {
                 Some(owner) => self.refuse_key(&peer, &record.wireguard_key, owner),
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }

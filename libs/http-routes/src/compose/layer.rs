@@ -1,4 +1,4 @@
-//! The rules of one definition or set, and which of them take the requests of a region of paths.
+//! A *layer*: the rules of one definition or one set of shared settings, and which of them take the requests of a region of paths.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ impl PathRegion {
     }
 
     /// The regions that become this one when a prefix is stripped.
-    pub(super) fn under(&self, prefix: &str) -> Vec<Self> {
+    pub(super) fn before_stripping(&self, prefix: &str) -> Vec<Self> {
         match self {
             Self::Exact(path) if path == "/" => vec![Self::Exact(prefix.to_owned()), Self::Exact(format!("{prefix}/"))],
             Self::Exact(path) => vec![Self::Exact(format!("{prefix}{path}"))],
@@ -40,7 +40,7 @@ impl PathRegion {
     }
 
     /// The region after the prefix `from` is replaced by `to`.
-    pub(super) fn moved(&self, from: &str, to: &str) -> Self {
+    pub(super) fn with_prefix_replaced(&self, from: &str, to: &str) -> Self {
         let path = match self.path().strip_prefix(from).unwrap_or_default() {
             "" => to.to_owned(),
             rest => format!("{}{rest}", to.trim_end_matches('/')),
@@ -120,7 +120,7 @@ impl RuleLayer {
     }
 
     /// The rules that would win in a region for a server that ignores case and final slashes.
-    pub(super) fn look_alikes(&self, region: &PathRegion) -> Vec<&LayerEntry> {
+    pub(super) fn loosely_matching(&self, region: &PathRegion) -> Vec<&LayerEntry> {
         let path = loose(region.path());
         let winner = rank(&self.winner(region).rule);
         let is_alike = |entry: &&LayerEntry| match (&entry.region, region) {
@@ -133,7 +133,7 @@ impl RuleLayer {
     }
 
     /// The regular expressions that may match in a region.
-    pub(super) fn expressions(&self, region: &PathRegion) -> Vec<&LayerEntry> {
+    pub(super) fn regex_entries(&self, region: &PathRegion) -> Vec<&LayerEntry> {
         let path = loose(region.path());
         self.entries.iter().filter(|entry| entry.rule.regex.is_some() && is_within(&path, &entry.loose_path)).collect()
     }
@@ -210,17 +210,18 @@ impl LayerEntry {
             let Some(change) = keys.get_mut(key).and_then(|change| change.as_object_mut()) else { continue };
             let has_groups = change.get("path").and_then(|path| path.as_str()).is_some_and(|path| path.contains('$'));
             if has_groups && self.rule.regex.is_some() {
-                return Err(self.entangled());
+                return Err(self.entangled_reason());
             }
             if let Some(prefix) = change.remove("prefix") {
-                let moved = region.moved(self.rule.prefix(), prefix.as_str().unwrap_or("/"));
-                change.insert(moved.rewrite_key().to_owned(), moved.path().into());
+                let with_prefix_replaced =
+                    region.with_prefix_replaced(self.rule.prefix(), prefix.as_str().unwrap_or("/"));
+                change.insert(with_prefix_replaced.rewrite_key().to_owned(), with_prefix_replaced.path().into());
             }
         }
         Ok(keys)
     }
 
-    pub(super) fn entangled(&self) -> ClosedReason {
+    pub(super) fn entangled_reason(&self) -> ClosedReason {
         ClosedReason::Entangled(describe(&self.rule))
     }
 }

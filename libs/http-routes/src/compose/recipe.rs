@@ -1,4 +1,5 @@
-//! The inputs from which a site is composed.
+//! The inputs from which a site is composed: its definition or delegation (the permission for containers' labels to claim its name),
+//! the paths that labels claim (its *parts*), and the named *sets* of shared settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,7 +85,7 @@ impl BaseDefinition {
         let Ok(mut table) = site::table(&self.text) else { return self };
 
         // `sources` and `visitors` open an inner name to outside clients, and a proxy's are meant to restrict.
-        let names_clients = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.names_clients());
+        let names_clients = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.has_allow_list());
         let is_open =
             rules(&table).chain([&table]).any(|rule| rule.contains_key("sources") || rule.contains_key("visitors"))
                 || self.settings.iter().any(names_clients);
@@ -110,7 +111,7 @@ pub struct ClaimedPart {
     pub to: RuleTarget,
     /// Whether its instances speak HTTP/2.
     pub speaks_http2: bool,
-    /// The wishes of their labels.
+    /// The options that their labels ask for.
     pub options: ClaimOptions,
 }
 
@@ -126,7 +127,7 @@ pub struct SiteRecipe {
     /// Its claimed paths; none for a defined site.
     pub parts: Vec<ClaimedPart>,
     /// The guards of labels that have no part in it any more. They hold for all its paths.
-    kept: ClaimOptions,
+    retained_guards: ClaimOptions,
     sets: SettingSets,
 }
 
@@ -136,20 +137,20 @@ impl SiteRecipe {
     pub fn new(name: &str, base: BaseDefinition, parts: Vec<ClaimedPart>, all: &SettingSets) -> Self {
         let named = base.settings.iter().chain(parts.iter().flat_map(|part| &part.options.settings));
         let sets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
-        Self { name: name.to_owned(), is_inner: false, base, parts, kept: ClaimOptions::default(), sets }
+        Self { name: name.to_owned(), is_inner: false, base, parts, retained_guards: ClaimOptions::default(), sets }
     }
 
     /// Adds the guards of labels that have no part in it any more.
     pub fn keep(&mut self, guards: &ClaimOptions, all: &SettingSets) {
-        self.kept.add_guards(guards);
+        self.retained_guards.add_guards(guards);
         self.sets.extend(guards.settings.iter().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))));
     }
 
     pub(super) fn labels(&self) -> impl Iterator<Item = &ClaimOptions> {
-        self.parts.iter().map(|part| &part.options).chain([&self.kept])
+        self.parts.iter().map(|part| &part.options).chain([&self.retained_guards])
     }
 
-    pub(super) fn label_lists(&self) -> impl Iterator<Item = BTreeSet<VisitorEntry>> {
+    pub(super) fn label_visitor_lists(&self) -> impl Iterator<Item = BTreeSet<VisitorEntry>> {
         self.labels().filter_map(|options| options.visitors.clone())
     }
 
@@ -168,7 +169,7 @@ impl SiteRecipe {
 
     pub(super) fn applies_everywhere(&self, set: &str) -> bool {
         self.base.settings.contains(set)
-            || self.kept.settings.contains(set)
+            || self.retained_guards.settings.contains(set)
             || self.parts.iter().all(|part| part.options.settings.contains(set))
     }
 
@@ -180,7 +181,7 @@ impl SiteRecipe {
     /// The sets that hold for a part, or for the paths without one.
     pub(super) fn settings_of<'a>(&'a self, part: Option<&'a ClaimedPart>) -> BTreeSet<&'a String> {
         let of_part = part.into_iter().flat_map(|part| &part.options.settings);
-        self.base.settings.iter().chain(&self.kept.settings).chain(of_part).collect()
+        self.base.settings.iter().chain(&self.retained_guards.settings).chain(of_part).collect()
     }
 
     /// The prefixes at which a part begins or ends.

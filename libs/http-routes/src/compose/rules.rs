@@ -1,4 +1,5 @@
-//! Cuts a name into the regions in which every layer has the same rules, and merges those rules for each.
+//! Splits a site's paths into regions within which no layer changes its rules, and merges the layers' rules for each region.
+//! A *layer* is the site's own definition (the *base*) or a set of shared settings. A *part* is a path that containers' labels claim.
 
 use std::collections::BTreeSet;
 use std::ptr;
@@ -18,7 +19,7 @@ use crate::rule::Rule;
 use crate::site::{self, KeyTable};
 use crate::values::read;
 
-/// The history of a composed rule.
+/// The sets that apply to a composed rule, and the reason if it is closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleProvenance {
     /// The sets that hold for it.
@@ -50,13 +51,13 @@ struct LayerChoice<'a> {
 }
 
 impl RuleCell<'_> {
-    fn is_expression(&self) -> bool {
+    fn is_regex(&self) -> bool {
         self.entry.rule.regex.is_some() && self.region == self.entry.region
     }
 
     fn conditions(&self) -> KeyTable {
         let mut conditions = self.entry.conditions.clone();
-        if self.is_expression() {
+        if self.is_regex() {
             return conditions;
         }
 
@@ -113,8 +114,10 @@ impl<'a> RuleComposer<'a> {
 
         let mut regions: BTreeSet<PathRegion> = self.recipe.boundaries().cloned().map(PathRegion::Prefix).collect();
         regions.extend(of_sets().map(|entry| entry.region.clone()));
-        for part in self.recipe.parts.iter().filter(|part| strips(part)) {
-            regions.extend(self.base.entries.iter().chain(of_sets()).flat_map(|entry| entry.region.under(&part.path)));
+        for part in self.recipe.parts.iter().filter(|part| strips_prefix(part)) {
+            regions.extend(
+                self.base.entries.iter().chain(of_sets()).flat_map(|entry| entry.region.before_stripping(&part.path)),
+            );
         }
         regions.remove(&PathRegion::Prefix(String::new()));
         regions
@@ -135,9 +138,9 @@ impl<'a> RuleComposer<'a> {
         if let Some(fault) = part.and_then(|part| part.options.fault.clone()) {
             return Err(ClosedReason::BadClaim(fault));
         }
-        let straddles = cell.is_expression() && self.recipe.boundaries().any(|path| cell.entry.may_straddle(path));
+        let straddles = cell.is_regex() && self.recipe.boundaries().any(|path| cell.entry.may_straddle(path));
         if straddles && !cell.entry.blocks() {
-            return Err(cell.entry.entangled());
+            return Err(cell.entry.entangled_reason());
         }
 
         let choices = self.choices(cell, part)?;
@@ -145,7 +148,7 @@ impl<'a> RuleComposer<'a> {
         if deciding_rule.is_some_and(|deciding_rule| ptr::eq(deciding_rule, cell.entry))
             && self.skips_settings(cell.entry, part)
         {
-            return Err(cell.entry.entangled());
+            return Err(cell.entry.entangled_reason());
         }
 
         let is_excepted =
@@ -169,7 +172,7 @@ impl<'a> RuleComposer<'a> {
         // Another spelling of a partner's path leads to the part around it, so that one's stripping counts too.
         let is_around = |part: &&ClaimedPart| claimant.is_some() && is_within(cell.region.path(), &part.path);
         let stripping: Vec<&ClaimedPart> =
-            self.recipe.parts.iter().filter(is_around).filter(|part| strips(part)).collect();
+            self.recipe.parts.iter().filter(is_around).filter(|part| strips_prefix(part)).collect();
 
         let mut all = choices.clone();
         for choice in choices.iter().filter(|_| deciding_rule.is_none_or(LayerEntry::forwards)) {
@@ -180,8 +183,8 @@ impl<'a> RuleComposer<'a> {
             }
         }
         keys.remove("skip_login");
-        keys.extend(skipping_ranges(cell, self.base, &all).map(|ranges| ("skip_login".to_owned(), ranges)));
-        check_identities(&all)?;
+        keys.extend(skip_login_ranges(cell, self.base, &all).map(|ranges| ("skip_login".to_owned(), ranges)));
+        check_identity_headers(&all)?;
         self.check_inner_name(&all)?;
 
         if let Some(part) = claimant {
@@ -201,7 +204,7 @@ impl<'a> RuleComposer<'a> {
         reached.any(|other| other.options.fault.is_some() || !self.recipe.settings_of(Some(other)).is_subset(&applied))
     }
 
-    /// The rule of each layer that has a say in a cell.
+    /// The rule of each layer that applies to a cell.
     fn choices(
         &self,
         cell: &RuleCell<'a>,
@@ -249,7 +252,7 @@ impl<'a> RuleComposer<'a> {
     }
 }
 
-fn strips(part: &ClaimedPart) -> bool {
+fn strips_prefix(part: &ClaimedPart) -> bool {
     part.options.strips && !part.path.is_empty()
 }
 
@@ -279,20 +282,20 @@ fn overlapping_rules<'a>(
     let routes_elsewhere = |entry: &LayerEntry| entry.destination().is_some_and(|own| Some(own) != destination);
 
     let is_base = ptr::eq(choice.entry, cell.entry);
-    let mut overlapping_rules = layer.look_alikes(&cell.region);
+    let mut overlapping_rules = layer.loosely_matching(&cell.region);
     if is_base {
         overlapping_rules.extend(&cell.overtaken);
     }
     if let Some(entry) = overlapping_rules.iter().find(|entry| routes_elsewhere(entry)) {
-        return Err(entry.entangled());
+        return Err(entry.entangled_reason());
     }
 
-    if cell.is_expression() && !is_base {
+    if cell.is_regex() && !is_base {
         let has_overlap =
             |entry: &&LayerEntry| entry.rule.exact.is_none() && cell.entry.may_straddle(entry.region.path());
         overlapping_rules.extend(layer.entries.iter().filter(has_overlap));
         if overlapping_rules.iter().any(|entry| entry.blocks()) {
-            return Err(cell.entry.entangled());
+            return Err(cell.entry.entangled_reason());
         }
     }
 
@@ -312,25 +315,25 @@ fn after_stripping<'a>(
     region: &PathRegion,
     part: &ClaimedPart,
 ) -> Result<Vec<&'a LayerEntry>, ClosedReason> {
-    let stripped = region.moved(&part.path, "/");
+    let stripped = region.with_prefix_replaced(&part.path, "/");
 
     let mut entries = layer.candidates(&stripped);
     // The same rules have their own cells, each with its conditions.
     if entries.iter().copied().map(ptr::from_ref).eq(layer.candidates(region).into_iter().map(ptr::from_ref)) {
         entries.clear();
     }
-    entries.extend(layer.look_alikes(&stripped));
-    entries.extend(layer.expressions(&stripped));
+    entries.extend(layer.loosely_matching(&stripped));
+    entries.extend(layer.regex_entries(&stripped));
 
     match entries.iter().find(|entry| entry.destination().is_some()) {
-        Some(entry) if entry.has_conditions() || entry.rule.regex.is_some() => Err(entry.entangled()),
+        Some(entry) if entry.has_conditions() || entry.rule.regex.is_some() => Err(entry.entangled_reason()),
         Some(entry) => Err(ClosedReason::Hidden(describe(&entry.rule))),
         None => Ok(entries),
     }
 }
 
 /// The clients that every login of a cell lets skip. Those of the site's own rule may also skip a set's login that names none.
-fn skipping_ranges(cell: &RuleCell<'_>, base: &RuleLayer, choices: &[LayerChoice<'_>]) -> Option<Value> {
+fn skip_login_ranges(cell: &RuleCell<'_>, base: &RuleLayer, choices: &[LayerChoice<'_>]) -> Option<Value> {
     let logins = choices.iter().filter(|choice| choice.entry.rule.authenticates());
     let mut ranges = logins.map(|login| {
         let of_site = cell.entry.keys.get("skip_login").filter(|_| !ptr::eq(login.layer, base));
@@ -342,7 +345,7 @@ fn skipping_ranges(cell: &RuleCell<'_>, base: &RuleLayer, choices: &[LayerChoice
 }
 
 /// Refuses a layer's change to a header in which another layer names the user.
-fn check_identities(choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
+fn check_identity_headers(choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
     let user = USER;
     for login in choices {
         let rule = &login.entry.rule;
@@ -372,7 +375,7 @@ fn route_to(keys: &mut KeyTable, part: &ClaimedPart, region: &PathRegion) -> Res
     if part.options.is_https {
         keys.entry("tls").or_insert(json!({ "verify": false }));
     }
-    if !strips(part) {
+    if !strips_prefix(part) {
         return Ok(());
     }
 
@@ -380,7 +383,7 @@ fn route_to(keys: &mut KeyTable, part: &ClaimedPart, region: &PathRegion) -> Res
     if merge::changes_path(rewrite) {
         return Err(ClosedReason::Conflict("rewrite".to_owned()));
     }
-    let stripped = region.moved(&part.path, "/");
+    let stripped = region.with_prefix_replaced(&part.path, "/");
     rewrite[stripped.rewrite_key()] = Value::from(stripped.path());
     merge::insert(keys, "request_headers", &json!({ "set": { "x-forwarded-prefix": part.path } }))
 }

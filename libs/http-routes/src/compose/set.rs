@@ -1,4 +1,4 @@
-//! A named set of keys, which sites, delegations and labels refer to.
+//! A *set*: a named group of shared settings, such as a login, which sites, delegations and containers' labels refer to.
 
 use std::collections::BTreeSet;
 
@@ -109,7 +109,7 @@ impl SettingSet {
     }
 
     /// Whether it has `sources` or `visitors`, which open an inner name.
-    pub(super) fn names_clients(&self) -> bool {
+    pub(super) fn has_allow_list(&self) -> bool {
         self.visitors().is_some() || self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
     }
 
@@ -128,8 +128,8 @@ impl SettingSet {
 }
 
 /// Refuses the keys for which no way of merging is known, so a new key stays out of sets until it has one.
-fn check_keys(table: &KeyTable, further: &[&str]) -> Result<(), ValidationError> {
-    if let Some(key) = table.keys().find(|key| !merge::is_known(key) && !further.contains(&key.as_str())) {
+fn check_keys(table: &KeyTable, extra_keys: &[&str]) -> Result<(), ValidationError> {
+    if let Some(key) = table.keys().find(|key| !merge::is_known(key) && !extra_keys.contains(&key.as_str())) {
         return Err(ValidationError::new(key, "a set cannot have this key; give it to the site or the delegation"));
     }
 

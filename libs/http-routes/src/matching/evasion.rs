@@ -1,4 +1,5 @@
 //! Finds the requests that miss a guarded rule here, although a server could take them for one of its own.
+//! A *guard* is an access check, such as a login. A *reading* is one way in which a server may interpret a request.
 //!
 //! Servers ignore case and final slashes, answer HEAD like GET, take the method from a header, and read the last of two values.
 //! Ordinary requests do all that too, so they are refused only where the other reading has a guard that their own rule lacks.
@@ -26,7 +27,7 @@ pub(super) struct EvasionIndex {
     /// One for each rule.
     guards: Vec<GuardSet>,
     /// Whether any two rules have different guards.
-    is_uneven: bool,
+    guards_differ: bool,
     by_path: BTreeMap<String, Vec<usize>>,
     /// The expressions, ignoring case.
     by_regex: Vec<(AnchoredRegex, usize)>,
@@ -39,8 +40,8 @@ impl EvasionIndex {
     pub(super) fn new(rules: &[Rule], entries: &[RuleEntry]) -> Self {
         let guards: Vec<GuardSet> =
             rules.iter().enumerate().map(|(at, rule)| GuardSet::of(rule, entries.get(at))).collect();
-        let is_uneven = guards.windows(2).any(|pair| pair[0] != pair[1]);
-        let mut evasion = Self { guards, is_uneven, ..Self::default() };
+        let guards_differ = guards.windows(2).any(|pair| pair[0] != pair[1]);
+        let mut evasion = Self { guards, guards_differ, ..Self::default() };
 
         for (at, rule) in rules.iter().enumerate() {
             evasion.tests_method |= !rule.method.is_empty();
@@ -75,10 +76,10 @@ impl EvasionIndex {
         paths: impl Iterator<Item = &'a str>,
         found: Option<usize>,
     ) -> bool {
-        if found.is_some() && !self.is_uneven && !self.tests_method {
+        if found.is_some() && !self.guards_differ && !self.tests_method {
             return false;
         }
-        let Some(others) = self.other_requests(head, found.map(|at| &rules[at])) else { return true };
+        let Some(others) = self.other_readings(head, found.map(|at| &rules[at])) else { return true };
         let unguarded = GuardSet::default();
         let own = found.map_or(&unguarded, |at| &self.guards[at]);
 
@@ -129,32 +130,32 @@ impl EvasionIndex {
     }
 
     /// The request with the other methods, headers and parameters that servers may read in it; `None` if there are too many.
-    fn other_requests(&self, head: &Parts, rule: Option<&Rule>) -> Option<Vec<Parts>> {
+    fn other_readings(&self, head: &Parts, rule: Option<&Rule>) -> Option<Vec<Parts>> {
         let mut others = Vec::new();
         if self.tests_method {
             let methods = other_methods(head, rule);
             let methods = methods.iter().filter_map(|name| Method::from_bytes(name).ok());
-            vary(&mut others, head, methods, |request, method| request.method = method)?;
+            add_variants(&mut others, head, methods, |request, method| request.method = method)?;
         }
 
         for name in &self.tested_headers {
             let lines = || head.headers.iter().filter(|(sent, _)| is_alike(sent.as_str(), name.as_str()));
             if lines().count() > usize::from(head.headers.contains_key(name)) {
                 let values = lines().map(|(_, value)| value.clone());
-                vary(&mut others, head, values, |request, value| _ = request.headers.insert(name, value))?;
+                add_variants(&mut others, head, values, |request, value| _ = request.headers.insert(name, value))?;
             }
         }
 
         if let Some(query) = head.uri.query().filter(|query| self.tests_query && query.contains('&')) {
             let reversed = format!("/?{}", query.rsplit('&').collect::<Vec<_>>().join("&"));
-            vary(&mut others, head, reversed.parse().ok(), |request, target| request.uri = target)?;
+            add_variants(&mut others, head, reversed.parse().ok(), |request, target| request.uri = target)?;
         }
         Some(others)
     }
 }
 
 /// Adds a copy of the request, and of each reading so far, for each value.
-fn vary<T: Clone>(
+fn add_variants<T: Clone>(
     readings: &mut Vec<Parts>,
     head: &Parts,
     values: impl IntoIterator<Item = T>,

@@ -74,7 +74,7 @@ impl Site {
         }
 
         let paths = self.settings.normalise_paths.unwrap_or(paths);
-        let found = self.find_in_form(head, paths);
+        let found = self.find_or_normalise(head, paths);
 
         let is_tunnel = checked.upgrade.is_some() || head.method == Method::CONNECT;
         if is_tunnel && self.tunnel_could_evade(found.ok()) {
@@ -105,8 +105,8 @@ impl Site {
             || self.dependencies.on_method && METHOD_OVERRIDES.iter().copied().any(is_like)
     }
 
-    /// Keeps the path if its readings agree on the rule, and otherwise tries its normal form, which has fewer.
-    fn find_in_form(&self, head: &mut Parts, paths: PathForm) -> Result<usize, Reason> {
+    /// Keeps the path if all the ways in which servers may read it lead to one rule, and otherwise tries its normal form.
+    fn find_or_normalise(&self, head: &mut Parts, paths: PathForm) -> Result<usize, Reason> {
         // `OPTIONS *` and `CONNECT host:port` belong to the rule that takes any path.
         if !head.uri.path().starts_with('/') {
             return self.index.find_for_all(&self.rules, head, &["/*"]);

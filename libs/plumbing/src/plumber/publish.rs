@@ -268,7 +268,7 @@ impl PortPublisher {
         let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
             all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
-        if let Some(existing) = all.holder(host_ip, ipv4, request.protocol, host_port) {
+        if let Some(existing) = all.conflicting_port(host_ip, ipv4, request.protocol, host_port) {
             let lease = existing.endpoint.as_deref().and_then(|endpoint| targets.leases.live(endpoint));
             let container = lease
                 .filter(|_| existing.owner.contains('/'))

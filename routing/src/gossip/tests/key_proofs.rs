@@ -47,7 +47,7 @@ fn victim_holds(sim: &Sim, secret: u8) -> bool {
     let members = judge.members();
     let claims = members.iter().map(|view| (view, (view.host == sim.id(THIEF)).then(|| public(secret))));
     let owners = KeyOwners::with_proofs([], claims, |host| judge.has_proven_key(host));
-    owners.other_holder(&public(secret), sim.id(VICTIM)).is_none()
+    owners.other_owner(&public(secret), sim.id(VICTIM)).is_none()
 }
 
 fn proof(sim: &mut Sim, from: usize, to: usize) -> KeyProof {
