@@ -37,8 +37,8 @@ pub(crate) struct HostChanges {
 
 impl HostReader {
     pub(crate) fn read(&self) -> HostState {
-        let residents = self.plumbing.residents().borrow().clone();
-        let own_addresses = self.plumbing.openings().borrow().addresses.clone();
+        let residents = self.plumbing.local_attachments().borrow().clone();
+        let own_addresses = self.plumbing.host_boundary().borrow().addresses.clone();
 
         HostState {
             id: self.host_info.id,
@@ -55,7 +55,7 @@ impl HostReader {
     pub(crate) fn subscribe(&self) -> HostChanges {
         HostChanges {
             catalogue: self.service_state.catalogue.subscribe(),
-            attachments: self.plumbing.residents(),
+            attachments: self.plumbing.local_attachments(),
             kubernetes: self.kubernetes.changed.subscribe(),
             filter: self.mesh.filter.subscribe(),
         }

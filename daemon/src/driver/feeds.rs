@@ -38,10 +38,10 @@ impl DirectorFeeds {
         Self {
             outcome_sender,
             election_outcomes: InputFeed::new(election_outcomes),
-            host_boundary: InputFeed::new(parts.plumbing.openings()),
+            host_boundary: InputFeed::new(parts.plumbing.host_boundary()),
             container_names: InputFeed::new(parts.plumbing.names()),
             labels: InputFeed::new(parts.plumbing.labels()),
-            attachments: InputFeed::new(parts.plumbing.residents()),
+            attachments: InputFeed::new(parts.plumbing.local_attachments()),
             edge_rules: InputFeed::new(parts.plumbing.edge_rules()),
             policies: InputFeed::new(parts.kubernetes.policies.subscribe()),
             registry: InputFeed::new(parts.service_state.registry.subscribe()),

@@ -375,7 +375,7 @@ impl FlowRecorder {
         let RecordingFilters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
 
         let docker_containers = || {
-            let attachments = self.plumbing.residents().borrow().clone();
+            let attachments = self.plumbing.local_attachments().borrow().clone();
             attachments
                 .iter()
                 .filter(|(name, _)| name.starts_with(DOCKER_ENDPOINT))
@@ -392,7 +392,7 @@ impl FlowRecorder {
             instances
         };
         let (config, own_addresses) =
-            (self.settings.config.load(), self.plumbing.openings().borrow().addresses.clone());
+            (self.settings.config.load(), self.plumbing.host_boundary().borrow().addresses.clone());
         let own_labels = Arc::clone(&self.plumbing.labels().borrow());
         let describer = FlowDescriber {
             tables,

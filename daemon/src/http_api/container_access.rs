@@ -131,7 +131,7 @@ impl HttpState {
     /// Removes the instances of containers that are gone.
     fn remove_orphaned_instances(&self) {
         let parts = &self.parts;
-        let attachments = parts.plumbing.residents().borrow().clone();
+        let attachments = parts.plumbing.local_attachments().borrow().clone();
         parts.service_state.registry.retain_attached(&attachments);
     }
 }

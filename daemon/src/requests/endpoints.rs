@@ -141,7 +141,7 @@ impl EndpointRequests {
             .await
             .map_err(|error| refused(&error))?;
         if is_serving {
-            let attachments = self.plumbing.residents().borrow().clone();
+            let attachments = self.plumbing.local_attachments().borrow().clone();
             self.service_state.registry.retain_attached(&attachments);
             self.director.call(DirectorRequest::Services).await?;
         }

@@ -82,7 +82,7 @@ impl ExposureRequests {
     pub(crate) async fn watch(self: Arc<Self>, mut stopped: watch::Receiver<bool>) {
         let reader = &self.exposure_reader;
         let mut changes = reader.host_reader.subscribe();
-        let mut openings = reader.host_reader.plumbing.openings();
+        let mut openings = reader.host_reader.plumbing.host_boundary();
 
         let follow = async {
             let mut known = ExposureWatcher::default();

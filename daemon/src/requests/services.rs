@@ -145,7 +145,7 @@ impl ServiceRequests {
     /// the container.
     async fn attach_services(&self, services: EndpointServices) -> Result<Response, ApiError> {
         let EndpointServices { endpoint, engine, instances, mut refused } = services;
-        let lease = self.plumbing.residents().borrow().get(&endpoint).map(|container| container.lease);
+        let lease = self.plumbing.local_attachments().borrow().get(&endpoint).map(|container| container.lease);
         let lease = lease.ok_or_else(|| not_found("endpoint", &endpoint, "overlayctl endpoint list"))?;
         let mut allowed = Vec::new();
         for instance in instances {
@@ -168,7 +168,7 @@ impl ServiceRequests {
             self.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
         }
         // The endpoint may have been removed meanwhile, and no later request would clean up.
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         self.service_state.registry.retain_attached(&attachments);
         self.director.call(DirectorRequest::Services).await?;
         Ok(done(true, refused))

@@ -224,7 +224,7 @@ impl PacketTracer {
 
     /// The namespace of a local address, if it has further links.
     fn shared_namespace(&self, address: IpAddr) -> Option<String> {
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         let own = attachments.values().find(|link| link.addresses.contains(&address) && !link.netns.is_empty())?;
         attachments.values().any(|link| link.netns == own.netns && link.lease != own.lease).then(|| own.netns.clone())
     }
@@ -573,7 +573,7 @@ impl PacketTracer {
             let text = match overlay_wire::kubernetes::pod_of(&lease.labels) {
                 Some(pod) => format!("to the pod {pod} through {}", lease.host_ifname),
                 None => {
-                    let attachments = self.plumbing.residents().borrow().clone();
+                    let attachments = self.plumbing.local_attachments().borrow().clone();
                     let attachment = attachments.get(&lease.name).filter(|_| lease.owner.is_some());
                     let given = attachment.and_then(|attachment| display_name(attachment.given_names()));
                     format!("to the container {} through {}", given.unwrap_or(&lease.name), lease.host_ifname)

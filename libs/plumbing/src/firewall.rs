@@ -172,5 +172,5 @@ fn list(what: &str) -> Result<String, PlumbingError> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(nft::refused("list the ruleset", &output))
+    Err(nft::refusal_error("list the ruleset", &output))
 }

@@ -25,7 +25,7 @@ struct RuleConditions {
     source: Option<Prefix>,
     destination: Option<Prefix>,
     /// Routes with a prefix of at most this length are passed over.
-    suppressed: Option<u32>,
+    suppress_prefix_length: Option<u32>,
 }
 
 impl RuleConditions {
@@ -41,7 +41,9 @@ impl RuleConditions {
                 RuleAttribute::FwMask(bits) => mask = Some(*bits),
                 RuleAttribute::Source(ip) => found.source = Prefix::truncating(*ip, header.src_len).ok(),
                 RuleAttribute::Destination(ip) => found.destination = Prefix::truncating(*ip, header.dst_len).ok(),
-                RuleAttribute::SuppressPrefixLen(length) => found.suppressed = Some(*length).filter(|n| *n != u32::MAX),
+                RuleAttribute::SuppressPrefixLen(length) => {
+                    found.suppress_prefix_length = Some(*length).filter(|n| *n != u32::MAX)
+                }
                 RuleAttribute::Table(_) | RuleAttribute::Protocol(_) => {}
                 _ => return None,
             }
@@ -50,19 +52,20 @@ impl RuleConditions {
         (header.tos == 0).then_some(found)
     }
 
-    fn takes_mark(&self, mark: u32) -> bool {
+    fn matches_mark(&self, mark: u32) -> bool {
         self.mark.is_none_or(|asked| (mark ^ asked.value) & asked.mask == 0)
     }
 
     /// Whether the rule takes the daemon's own packets because of their mark.
-    fn takes_sockets(&self, config: &PlumbingConfig) -> bool {
-        !self.is_inverted && self.takes_mark(config.mark_socket) && !self.takes_mark(0)
+    fn matches_daemon_packets(&self, config: &PlumbingConfig) -> bool {
+        !self.is_inverted && self.matches_mark(config.mark_socket) && !self.matches_mark(0)
     }
 
-    fn takes_containers(&self, config: &PlumbingConfig) -> bool {
+    fn matches_container_packets(&self, config: &PlumbingConfig) -> bool {
         let is_from_here = self.source.is_none_or(|from| config.own_prefixes.iter().any(|own| own.overlaps(&from)));
         let is_to_overlay = self.destination.is_none_or(|to| config.pool.iter().any(|pool| pool.overlaps(&to)));
-        (self.takes_mark(PacketMark::of_containers(config).value) && is_from_here && is_to_overlay) != self.is_inverted
+        (self.matches_mark(PacketMark::of_containers(config).value) && is_from_here && is_to_overlay)
+            != self.is_inverted
     }
 }
 
@@ -86,16 +89,20 @@ pub(super) async fn find(kernel: &RouteNetlink, config: &PlumbingConfig) -> Resu
             let Some(asked) = RuleConditions::of(&rule) else { continue };
             let name =
                 format!("{} routing rule {}", if family == IpFamily::V4 { "IPv4" } else { "IPv6" }, asked.priority);
-            if asked.takes_sockets(config) && keeps_on_host(kernel, family, &rule).await? {
+            if asked.matches_daemon_packets(config) && keeps_on_host(kernel, family, &rule).await? {
                 problems.push(problem(
                     RULE_CONFLICT,
                     format!("{name} of another program matches packets with the mark {:#x}", config.mark_socket),
                     "the daemon's own packets have that mark, so they do not reach other hosts",
-                    format!("set mark_socket = {:#x} under [plumbing] and restart overlayd", free_bit(config, &asked)),
+                    format!(
+                        "set mark_socket = {:#x} under [plumbing] and restart overlayd",
+                        free_mark_bit(config, &asked)
+                    ),
                 ));
             }
             let is_ahead = is_ahead && asked.priority <= config.rule_priority + 10;
-            if is_ahead && asked.takes_containers(config) && decides(kernel, family, &rule, &asked).await? {
+            if is_ahead && asked.matches_container_packets(config) && ends_lookup(kernel, family, &rule, &asked).await?
+            {
                 let last = config.rule_priority + 20;
                 let ours_first = asked.priority.checked_sub(22).filter(|first| *first > 0);
                 let or = ours_first
@@ -131,7 +138,7 @@ async fn keeps_on_host(kernel: &RouteNetlink, family: IpFamily, rule: &KernelRul
 }
 
 /// Whether a rule ends the search for some destination that is not this host.
-async fn decides(
+async fn ends_lookup(
     kernel: &RouteNetlink,
     family: IpFamily,
     rule: &KernelRule,
@@ -142,13 +149,13 @@ async fn decides(
     }
     Ok(kernel.host_routes(family, rule.table).await?.iter().any(|route| {
         let to = route.destination;
-        let is_suppressed = asked.suppressed.is_some_and(|length| u32::from(to.len()) <= length);
+        let is_suppressed = asked.suppress_prefix_length.is_some_and(|length| u32::from(to.len()) <= length);
         route.kind != libc::RTN_THROW && !is_suppressed && !to.is_reserved()
     }))
 }
 
 /// A bit for the daemon's sockets that a rule does not take. Cilium, Kubernetes, Calico and Tailscale leave the lowest ones alone.
-fn free_bit(config: &PlumbingConfig, asked: &RuleConditions) -> u32 {
+fn free_mark_bit(config: &PlumbingConfig, asked: &RuleConditions) -> u32 {
     let mut bits = [0x10, 0x20, 0x40].into_iter();
-    bits.find(|bit| *bit != config.mark_container && !asked.takes_mark(*bit)).unwrap_or(0x8)
+    bits.find(|bit| *bit != config.mark_container && !asked.matches_mark(*bit)).unwrap_or(0x8)
 }

@@ -91,6 +91,42 @@ impl crate::lease::Lease {
     }
 }
 
+impl crate::Plumber {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn residents(&self) -> crate::attachment::LocalAttachments {
+        self.local_attachments()
+    }
+}
+
+impl crate::Plumber {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entrance(
+        &self,
+        protocol: overlay_wire::kubernetes::ServiceProtocol,
+        to: std::net::SocketAddr,
+    ) -> Option<crate::tables::external_ports::ExternalPortTarget> {
+        self.external_port_target(protocol, to)
+    }
+}
+
+impl crate::Plumber {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn entrances(&self) -> std::sync::Arc<crate::tables::external_ports::ExternalPorts> {
+        self.external_ports()
+    }
+}
+
+impl crate::Plumber {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn openings(&self) -> overlay_dataplane::PublishedPortTable {
+        self.published_port_table()
+    }
+}
+
 impl crate::ports::PortStore {
     #[doc(hidden)]
     #[must_use]
@@ -102,5 +138,29 @@ impl crate::ports::PortStore {
         number: u16,
     ) -> Option<&overlay_control::api::PublishedPort> {
         self.conflicting_port(host_ip, ipv4, protocol, number)
+    }
+}
+
+impl crate::ports::PortStore {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn openings(&self, config: &crate::PlumbingConfig) -> overlay_dataplane::PublishedPortTable {
+        self.published_port_table(config)
+    }
+}
+
+impl crate::PlumbingHandle {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn openings(&self) -> watched::Receiver<crate::HostBoundary> {
+        self.host_boundary()
+    }
+}
+
+impl crate::PlumbingHandle {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn residents(&self) -> watched::Receiver<crate::attachment::LocalAttachments> {
+        self.local_attachments()
     }
 }

@@ -93,12 +93,12 @@ impl AddressSpace {
         let found = find(self);
         let Err(PlumbingError::PrefixExhausted { prefix, .. }) = found else { return found };
         let whole = self.with_empty_blocks(&prefix, keep, &find);
-        if let Some(grant) = whole.or_else(|| self.with_cooling(&prefix, |space| find(space).ok())) {
+        if let Some(grant) = whole.or_else(|| self.with_cooldowns_ended(&prefix, |space| find(space).ok())) {
             return Ok(grant);
         }
         let tight = Self { supply: BlockSupply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
         let chunk = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
-        chunk(&tight).or_else(|| tight.with_cooling(&prefix, chunk)).map_or(found, Ok)
+        chunk(&tight).or_else(|| tight.with_cooldowns_ended(&prefix, chunk)).map_or(found, Ok)
     }
 
     fn with_empty_blocks(
@@ -125,7 +125,11 @@ impl AddressSpace {
     }
 
     /// Ends as few cooldowns as necessary, the oldest first.
-    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Option<AddressGrant>) -> Option<AddressGrant> {
+    fn with_cooldowns_ended(
+        &self,
+        prefix: &Prefix,
+        find: impl Fn(&Self) -> Option<AddressGrant>,
+    ) -> Option<AddressGrant> {
         let left = |(address, taken_by): (&IpAddr, &IpamOwner)| match taken_by {
             IpamOwner::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
@@ -172,7 +176,7 @@ impl AddressSpace {
                     Some(AddressGrant { carved: vec![block], ..AddressGrant::of(self.lowest_free(&block, &[])?) })
                 })
             };
-            let found = found.or_else(|| chunks::largest(self, network, pool, &prefixes));
+            let found = found.or_else(|| chunks::allocate_from_largest(self, network, pool, &prefixes));
             grant.extend(found.ok_or_else(|| self.exhausted(network, **last))?);
         }
         match grant.addresses.is_empty() {
@@ -232,8 +236,8 @@ impl AddressSpace {
                 Some((owner, block)) => return Err(refuse(format!("{block} belongs to network {owner} on this host"))),
                 None if network == DEFAULT_NETWORK => {}
                 None => {
-                    let around = self.candidates(prefix, pool).find(|block| block.contains(*address));
-                    let block = around.and_then(|usual| chunks::around(self, prefix, usual, *address));
+                    let around = self.candidate_blocks(prefix, pool).find(|block| block.contains(*address));
+                    let block = around.and_then(|usual| chunks::block_around(self, prefix, usual, *address));
                     let block = block.ok_or_else(|| {
                         refuse(format!("it is in the part of network {DEFAULT_NETWORK}, or outside the network's pool"))
                     })?;
@@ -241,7 +245,7 @@ impl AddressSpace {
                 }
             }
         }
-        self.check_count(network, grant.carved.len())?;
+        self.check_block_count(network, grant.carved.len())?;
         grant.addresses = requested.to_vec();
         Ok(grant)
     }
@@ -255,7 +259,7 @@ impl AddressSpace {
             return Err(PlumbingError::NotOwnPrefix(*within));
         }
         let free = self.lowest_free(within, &self.all_blocks()).map(AddressGrant::of);
-        let found = free.or_else(|| chunks::largest(self, DEFAULT_NETWORK, &[], &[within]));
+        let found = free.or_else(|| chunks::allocate_from_largest(self, DEFAULT_NETWORK, &[], &[within]));
         found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
 
@@ -273,22 +277,22 @@ impl AddressSpace {
         if let Some(address) = self.blocks_of(network).find_map(|block| self.lowest_free_of_both(&block, within)) {
             return Ok(AddressGrant::of(address));
         }
-        let has_capacity = self.check_count(network, 1).is_ok();
-        let usual = self.candidates(own, pool).filter(|block| has_capacity && block.overlaps(within));
+        let has_capacity = self.check_block_count(network, 1).is_ok();
+        let usual = self.candidate_blocks(own, pool).filter(|block| has_capacity && block.overlaps(within));
         let whole = usual.filter(|block| self.is_free(own, block)).find_map(|block| {
             Some(AddressGrant { carved: vec![block], ..AddressGrant::of(self.lowest_free_of_both(&block, within)?) })
         });
         whole
-            .or_else(|| chunks::largest(self, network, pool, &[within]))
+            .or_else(|| chunks::allocate_from_largest(self, network, pool, &[within]))
             .ok_or_else(|| self.exhausted(network, *within))
     }
 
     /// A block for a network that needs one: the uppermost that is free.
     #[must_use]
     pub fn carve(&self, network: &str, pool: &[Prefix], ipv4: bool) -> Option<Prefix> {
-        self.check_count(network, 1).ok()?;
+        self.check_block_count(network, 1).ok()?;
         let own = self.own.iter().filter(|prefix| prefix.is_ipv4() == ipv4);
-        own.into_iter().find_map(|prefix| self.candidates(prefix, pool).find(|block| self.is_free(prefix, block)))
+        own.into_iter().find_map(|prefix| self.candidate_blocks(prefix, pool).find(|block| self.is_free(prefix, block)))
     }
 
     /// The network whose block an address lies in.
@@ -346,7 +350,7 @@ impl AddressSpace {
         IpamUsage { network: network.to_owned(), prefix, used, resting, reserved, free }
     }
 
-    fn check_count(&self, network: &str, more: usize) -> Result<(), PlumbingError> {
+    fn check_block_count(&self, network: &str, more: usize) -> Result<(), PlumbingError> {
         if self.blocks_of(network).count() + more <= MAX_NETWORK_BLOCKS {
             return Ok(());
         }
@@ -362,7 +366,7 @@ impl AddressSpace {
     }
 
     /// The blocks that a prefix can be cut into inside a pool, the uppermost first.
-    fn candidates<'a>(&'a self, prefix: &'a Prefix, pool: &'a [Prefix]) -> impl Iterator<Item = Prefix> + 'a {
+    fn candidate_blocks<'a>(&'a self, prefix: &'a Prefix, pool: &'a [Prefix]) -> impl Iterator<Item = Prefix> + 'a {
         let whole = std::slice::from_ref(prefix);
         let parts = if pool.is_empty() { whole } else { pool };
         let len = block_len(prefix);
@@ -431,7 +435,7 @@ impl AddressSpace {
             of_others = of_others.saturating_add(size(block).min(size(&prefix)));
         }
         let shortage = match of_others {
-            _ if self.check_count(network, 1).is_err() => ExhaustionCause::BlockLimit,
+            _ if self.check_block_count(network, 1).is_err() => ExhaustionCause::BlockLimit,
             0 => ExhaustionCause::Full,
             held => ExhaustionCause::OtherNetworks(u64::try_from(held).unwrap_or(u64::MAX)),
         };

@@ -25,10 +25,10 @@ use crate::nft::script::NftScript;
 pub use crate::former_names::nft::*;
 
 /// Matches packets from another engine's containers on this host, such as those on Docker's own networks.
-pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
+pub(super) const FROM_OTHER_ENGINES: &str = "meta iifkind @heard iifname != @unheard";
 
 /// Matches packets to such a container.
-pub(super) const TO_OTHERS: &str = "meta oifkind @heard oifname != @unheard";
+pub(super) const TO_OTHER_ENGINES: &str = "meta oifkind @heard oifname != @unheard";
 /// The search path for firewall programs, regardless of the environment.
 const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
@@ -78,7 +78,7 @@ pub(super) fn is_quotable(name: &str) -> bool {
     name.len() < libc::IFNAMSIZ && !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
 }
 
-/// The sets that [`FROM_OTHERS`] looks into. They hold names, because a saved ruleset with the index of an absent bridge does not load.
+/// The sets that [`FROM_OTHER_ENGINES`] looks into. They hold names, because a saved ruleset with the index of an absent bridge does not load.
 /// If a blocked bridge cannot be named, all bridges are blocked.
 pub(super) fn dns_bridge_sets(text: &mut String, dns_blocked: &BTreeSet<String>) {
     let elements: Vec<String> =
@@ -125,7 +125,7 @@ struct InstalledScript {
 }
 
 /// Counts chains and rule comments. A script and its listing agree in these, however `nft` rewrites the rules.
-fn marks(text: &str) -> (usize, usize) {
+fn count_chains_and_comments(text: &str) -> (usize, usize) {
     let chains = text.lines().filter(|line| line.trim_start().starts_with("chain ")).count();
     (chains, text.matches(" comment \"").count())
 }
@@ -186,7 +186,7 @@ impl NftTableSet {
         let is_unsure = match (known, verification) {
             (Some(_), TableVerification::Skip) => return Ok(false),
             (Some(InstalledScript { listing: Some(_), .. }), TableVerification::Compare) => {
-                if self.is_as_listed()? {
+                if self.matches_cached_listing()? {
                     return Ok(false);
                 }
                 false
@@ -199,7 +199,7 @@ impl NftTableSet {
         if !is_patched {
             let output = run(&["-f", "-"], &script.text())?;
             if !output.status.success() {
-                return Err(refused(self.what, &output));
+                return Err(refusal_error(self.what, &output));
             }
         }
         self.installed = Some(InstalledScript { script, listing: None, generation: None, is_patched });
@@ -207,7 +207,7 @@ impl NftTableSet {
     }
 
     /// Whether the kernel's tables equal the cached listing. `nft` runs only if any rule has changed since they last did.
-    fn is_as_listed(&mut self) -> Result<bool, PlumbingError> {
+    fn matches_cached_listing(&mut self) -> Result<bool, PlumbingError> {
         // Read first, so that a change during the listing is noticed next time.
         let now = generation();
         if now.is_some() && self.installed.as_ref().is_some_and(|installed| installed.generation == now) {
@@ -239,7 +239,9 @@ impl NftTableSet {
         let generation = generation();
         // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
         // them again.
-        let listed = self.list().map(|listing| listing.filter(|listing| marks(listing) == marks(&script.text())));
+        let listed = self.list().map(|listing| {
+            listing.filter(|listing| count_chains_and_comments(listing) == count_chains_and_comments(&script.text()))
+        });
         let (listing, outcome) = match listed {
             Ok(listing) => (listing, Ok(())),
             Err(error) => (None, Err(error)),
@@ -262,7 +264,7 @@ impl NftTableSet {
         for (family, name) in &self.tables {
             let output = run(&["-s", "list", "table", family, name], "")?;
             if output.status.signal().is_some() {
-                return Err(refused("list a table", &output));
+                return Err(refusal_error("list a table", &output));
             }
             if !output.status.success() {
                 return Ok(None);
@@ -284,7 +286,7 @@ impl NftTableSet {
             line(&mut script, 0, format_args!("delete table {family} {name}"));
         }
         let output = run(&["-f", "-"], &script)?;
-        if output.status.success() { Ok(()) } else { Err(refused("remove its tables", &output)) }
+        if output.status.success() { Ok(()) } else { Err(refusal_error("remove its tables", &output)) }
     }
 }
 
@@ -324,7 +326,7 @@ pub enum TableVerification {
     Compare,
 }
 
-pub(crate) fn refused(what: &'static str, output: &Output) -> PlumbingError {
+pub(crate) fn refusal_error(what: &'static str, output: &Output) -> PlumbingError {
     if let Some(signal) = output.status.signal() {
         return PlumbingError::NftCrashed { what, signal };
     }
@@ -337,13 +339,13 @@ pub(crate) fn refused(what: &'static str, output: &Output) -> PlumbingError {
 }
 
 /// The process ids of our latest `nft` children.
-static OWN: Mutex<VecDeque<u32>> = Mutex::new(VecDeque::new());
+static OWN_PIDS: Mutex<VecDeque<u32>> = Mutex::new(VecDeque::new());
 /// A few are enough, because the kernel reports their changes at once.
-const OWN_REMEMBERED: usize = 64;
+const MAX_OWN_PIDS: usize = 64;
 
 /// Whether a process id is that of an `nft` of ours. Each notification carries it as the netlink port.
-pub(super) fn is_own(process: u32) -> bool {
-    OWN.lock().contains(&process)
+pub(super) fn is_own_pid(process: u32) -> bool {
+    OWN_PIDS.lock().contains(&process)
 }
 
 pub(super) fn run(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
@@ -362,9 +364,9 @@ fn run_once(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
         .map_err(PlumbingError::NftMissing)?;
     {
         // Record the child before it gets its input and can change anything.
-        let mut own = OWN.lock();
+        let mut own = OWN_PIDS.lock();
         own.push_back(child.id());
-        while own.len() > OWN_REMEMBERED {
+        while own.len() > MAX_OWN_PIDS {
             own.pop_front();
         }
     }
@@ -394,7 +396,8 @@ mod tests {
     #[test]
     fn crash_of_nft_is_reported_with_its_signal_and_known_cause() {
         let status = std::process::ExitStatus::from_raw(libc::SIGSEGV);
-        let error = refused("install the overlay tables", &Output { status, stdout: Vec::new(), stderr: Vec::new() });
+        let error =
+            refusal_error("install the overlay tables", &Output { status, stdout: Vec::new(), stderr: Vec::new() });
         let problem = overlay_control::api::Problem::from(&error);
         assert!(error.to_string().contains("signal 11") && problem.next.contains("nft 1.1.2"), "{problem:?}");
     }

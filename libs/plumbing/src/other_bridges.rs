@@ -6,7 +6,7 @@
 
 use crate::PlumbingConfig;
 use crate::desired::{PacketMark, service_addresses};
-use crate::nft::{FROM_OTHERS, TO_OTHERS};
+use crate::nft::{FROM_OTHER_ENGINES, TO_OTHER_ENGINES};
 use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 
 /// Lines for the guard.
@@ -27,9 +27,9 @@ impl OtherBridgeRules {
         let (mut replies, mut sources) = (Vec::new(), Vec::new());
         for address in service_addresses(config) {
             let (ip, n) = if address.is_ipv4() { ("ip", 4) } else { ("ip6", 6) };
-            let reply = format!("  {ip} daddr {address} {FROM_OTHERS} iifgroup != {group}");
+            let reply = format!("  {ip} daddr {address} {FROM_OTHER_ENGINES} iifgroup != {group}");
             let request = format!(
-                "  iifgroup {group} {TO_OTHERS} oifgroup != {group} ct status & dnat == dnat {ip} daddr != @overlay{n}"
+                "  iifgroup {group} {TO_OTHER_ENGINES} oifgroup != {group} ct status & dnat == dnat {ip} daddr != @overlay{n}"
             );
             rules.raw.push(format!("{reply} accept"));
             replies.push(format!(

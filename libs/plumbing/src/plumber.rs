@@ -219,8 +219,8 @@ impl Plumber {
             self.rule_conflicts = conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]);
         }
         outcome.problems.extend(self.rule_conflicts.iter().cloned());
-        outcome.problems.extend(self.routing.overlaps());
-        outcome.problems.extend(self.routing.shadowed());
+        outcome.problems.extend(self.routing.overlap_problems());
+        outcome.problems.extend(self.routing.shadowed_prefix_problems());
         self.cached = (!outcome.has_failed).then_some(CachedHostState { links, has_host_networks });
         outcome
     }
@@ -453,19 +453,19 @@ impl Plumber {
     /// Why containers' packets have to pass the host's IP stack, if they do.
     #[must_use]
     pub fn shortcut_obstacle(&self) -> Option<String> {
-        self.shortcut.obstacle()
+        self.shortcut.disabled_reason()
     }
 
     /// The fallback of a shortcut that the kernel has refused. It is installed outside reconciles, so they do not report it.
     #[must_use]
     pub fn shortcut_fallback(&self) -> Option<Problem> {
-        self.shortcut.fallback()
+        self.shortcut.fallback_problem()
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
     #[must_use]
     pub fn has_firewall_problems(&self) -> bool {
-        self.firewalls.cause_problems()
+        self.firewalls.has_problems()
     }
 
     /// Sets the policy between containers and this host. It takes effect with the next reconcile. The initial policy has no rules.
@@ -559,7 +559,7 @@ impl Plumber {
         if let Some(lease) = self.endpoints.resume(request)? {
             return Ok(RequestedLease::Existing(lease));
         }
-        let placement = self.addresses.place(request, identity, &mut self.endpoints, &self.settings)?;
+        let placement = self.addresses.place_endpoint(request, identity, &mut self.endpoints, &self.settings)?;
         // Only a reconcile that lists links creates a bridge, or notices that a veth of the same name was replaced.
         let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
         self.cached.take_if(|cached| placement.bridge.is_some() || cached.links.iter().any(|link| link.name == name));
@@ -604,13 +604,13 @@ impl Plumber {
 
     /// Describes every endpoint for names and services.
     #[must_use]
-    pub fn residents(&self) -> LocalAttachments {
+    pub fn local_attachments(&self) -> LocalAttachments {
         let mut attachments = LocalAttachments::default();
         self.update_attachments(&mut attachments);
         attachments
     }
 
-    /// Brings an earlier result of [`Self::residents`] up to date. Returns whether it has changed.
+    /// Brings an earlier result of [`Self::local_attachments`] up to date. Returns whether it has changed.
     pub(crate) fn update_attachments(&self, attachments: &mut LocalAttachments) -> bool {
         self.endpoints.update_attachments(attachments)
     }
@@ -709,7 +709,7 @@ impl Plumber {
 
     /// Returns where a NodePort or an external address of a Service leads.
     #[must_use]
-    pub fn entrance(
+    pub fn external_port_target(
         &self,
         protocol: overlay_wire::kubernetes::ServiceProtocol,
         to: std::net::SocketAddr,
@@ -719,13 +719,13 @@ impl Plumber {
 
     /// Returns all external ports of services that the kernel has.
     #[must_use]
-    pub fn entrances(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
+    pub fn external_ports(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
         self.external.active()
     }
 
     /// Returns the packet path's view of the published ports.
     #[must_use]
-    pub fn openings(&self) -> PublishedPortTable {
+    pub fn published_port_table(&self) -> PublishedPortTable {
         self.publisher.openings()
     }
 
@@ -757,9 +757,9 @@ impl Plumber {
         let is_behind = |address| self.routing.learned().announced.iter().any(|prefix| prefix.contains(address));
         let behind = self.publisher.ports().filter(|port| is_behind(port.target.ip()));
         PublishedPortCallers {
-            unmasked: self.foreign_bridges.dns_blocked().clone(),
+            unmasked_bridges: self.foreign_bridges.dns_blocked().clone(),
             public: public.collect(),
-            behind: behind.map(|port| (port.protocol.number(), port.target)).collect(),
+            to_announced_networks: behind.map(|port| (port.protocol.number(), port.target)).collect(),
         }
     }
 
@@ -768,7 +768,13 @@ impl Plumber {
             internal: self.addresses.internal_prefixes(&self.endpoints),
             dns_blocked: self.foreign_bridges.dns_blocked().clone(),
             spokes: self.routing.learned().spokes.clone(),
-            taken: self.routing.learned().external_ports.as_ref().map(|ports| ports.taken_ports()).unwrap_or_default(),
+            service_ports: self
+                .routing
+                .learned()
+                .external_ports
+                .as_ref()
+                .map(|ports| ports.taken_ports())
+                .unwrap_or_default(),
         }
     }
 }

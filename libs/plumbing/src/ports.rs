@@ -195,7 +195,7 @@ impl PortStore {
 
     /// The packet path's view of the published ports.
     #[must_use]
-    pub fn openings(&self, config: &PlumbingConfig) -> PublishedPortTable {
+    pub fn published_port_table(&self, config: &PlumbingConfig) -> PublishedPortTable {
         published(self.ports.iter().map(|one| &one.port), &config.host_addresses, service_addresses(config))
     }
 

@@ -1,4 +1,4 @@
-//! Addresses that wait for the containers that had them ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
+//! Released addresses, kept for their former containers ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
 //!
 //! A lease or reservation that names its container stays on disk after its cooldown. The container gets the address back at any
 //! time. For everybody else it counts as free, but comes last: other networks get smaller blocks around it, and its own network gets it
@@ -45,7 +45,7 @@ impl AddressAssignee {
     }
 
     /// Whether both are the same container in the same network.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_container(&self, other: &Self) -> bool {
         self.network == other.network && self.identity == other.identity
     }
 }
@@ -61,7 +61,7 @@ pub(crate) struct ReleasedAddress {
 impl ReleasedAddress {
     /// The order in which addresses give way. Each counts as in use for as long again as its container had it, so a stream of
     /// short jobs displaces its own addresses and not that of a stopped database.
-    pub(crate) fn rank(&self) -> u64 {
+    pub(crate) fn eviction_rank(&self) -> u64 {
         self.released_unix.saturating_add(self.released_unix.saturating_sub(self.assignee.since_unix))
     }
 }
@@ -70,22 +70,24 @@ fn addresses_of(remembered: &[ReleasedAddress]) -> Vec<IpAddr> {
     remembered.iter().map(|known| known.address).collect()
 }
 
-/// The addresses that are forgotten because there are too many, from a list in the order of [`ReleasedAddress::rank`].
-pub(crate) fn surplus(remembered: &[ReleasedAddress]) -> Vec<IpAddr> {
+/// The addresses that are forgotten because there are too many, from a list in the order of [`ReleasedAddress::eviction_rank`].
+pub(crate) fn evicted(remembered: &[ReleasedAddress]) -> Vec<IpAddr> {
     addresses_of(&remembered[..remembered.len().saturating_sub(MAX_REMEMBERED)])
 }
 
 /// The addresses that any of `assignees` had, the latest first, each with the time since when.
 pub(crate) fn former_addresses(remembered: &[ReleasedAddress], assignees: &[AddressAssignee]) -> Vec<(IpAddr, u64)> {
-    let mut own: Vec<&ReleasedAddress> =
-        remembered.iter().filter(|known| assignees.iter().any(|assignee| assignee.is(&known.assignee))).collect();
+    let mut own: Vec<&ReleasedAddress> = remembered
+        .iter()
+        .filter(|known| assignees.iter().any(|assignee| assignee.is_same_container(&known.assignee)))
+        .collect();
     own.sort_by_key(|known| std::cmp::Reverse((known.released_unix, known.assignee.since_unix)));
     own.into_iter().map(|known| (known.address, known.assignee.since_unix)).collect()
 }
 
 /// Adds a `former` address of each family that a grant lacks. A new block for it leaves out the `remembered` addresses of other
 /// networks. One that has since become another network's is passed over.
-pub(crate) fn recall(
+pub(crate) fn add_former_addresses(
     space: &AddressSpace,
     mut grant: AddressGrant,
     network: &str,
@@ -128,13 +130,13 @@ pub(crate) fn claim(
     let is_others = |known: &&ReleasedAddress| known.assignee.network != network && !requested.contains(&known.address);
     let careful = AddressSpace {
         supply: BlockSupply::Pieces,
-        ..withholding(space, network, remembered.iter().filter(is_others))
+        ..space_without(space, network, remembered.iter().filter(is_others))
     };
     Ok(careful.claim(network, pool, requested).unwrap_or(plain))
 }
 
 /// A space in which a network cannot get these addresses. A new block of its own may lie around those of its containers.
-fn withholding<'a>(
+fn space_without<'a>(
     space: &AddressSpace,
     network: &str,
     remembered: impl Iterator<Item = &'a ReleasedAddress>,
@@ -158,7 +160,7 @@ fn withholding<'a>(
 ///
 /// # Errors
 /// Those of `allocate` on a host that remembers nothing.
-pub(crate) fn spare(
+pub(crate) fn allocate_avoiding_remembered(
     space: &AddressSpace,
     network: &str,
     remembered: &[ReleasedAddress],
@@ -177,7 +179,7 @@ pub(crate) fn spare(
     let is_worth_a_block = space.is_small(network) || touched.iter().any(|known| known.assignee.network != network);
     let may_split = is_worth_a_block && space.blocks_of(network).count() < MAX_SPARING_BLOCKS;
     let without = |count: usize| {
-        let grant = allocate(&withholding(space, network, remembered[count..].iter())).ok()?;
+        let grant = allocate(&space_without(space, network, remembered[count..].iter())).ok()?;
         (may_split || costs_no_more(space, &grant, &plain)).then_some(grant)
     };
     if let Some(grant) = without(0) {
@@ -236,8 +238,10 @@ mod tests {
         let assignee = AddressAssignee::new(former, "a", 0).unwrap();
         let known = |last| ReleasedAddress { address: ip(last), assignee: assignee.clone(), released_unix: 0 };
         let remembered: Vec<ReleasedAddress> = remembered.into_iter().map(known).collect();
-        spare(space, network, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[])))
-            .unwrap()
+        allocate_avoiding_remembered(space, network, &remembered, |space| {
+            space.give(&BTreeSet::new(), |space| space.allocate(network, &[]))
+        })
+        .unwrap()
     }
 
     #[test]
@@ -288,11 +292,11 @@ mod tests {
 
     #[test]
     fn long_tenant_outlasts_later_short_ones() {
-        let rank = |since_unix, released_unix| {
+        let eviction_rank = |since_unix, released_unix| {
             let assignee = AddressAssignee::new("web", "a", since_unix).unwrap();
-            ReleasedAddress { address: ip(4), assignee, released_unix }.rank()
+            ReleasedAddress { address: ip(4), assignee, released_unix }.eviction_rank()
         };
-        assert!(rank(0, 86_400) > rank(90_000, 90_010));
-        assert!(rank(100, 110) < rank(200, 210));
+        assert!(eviction_rank(0, 86_400) > eviction_rank(90_000, 90_010));
+        assert!(eviction_rank(100, 110) < eviction_rank(200, 210));
     }
 }

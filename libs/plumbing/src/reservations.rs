@@ -226,7 +226,9 @@ impl PluginReservations {
         let entry =
             self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
         let Some(mut entry) = entry.cloned() else { return Ok(false) };
-        if let Some(user) = user.filter(|user| !entry.tenant.as_ref().is_some_and(|assignee| assignee.is(user))) {
+        if let Some(user) =
+            user.filter(|user| !entry.tenant.as_ref().is_some_and(|assignee| assignee.is_same_container(user)))
+        {
             entry.tenant = Some(AddressAssignee { since_unix: entry.changed_unix, ..user });
         }
         self.save(AddressReservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;

@@ -114,7 +114,7 @@ pub struct HostBoundary {
 pub struct PlumbingHandle {
     commands: mpsc::Sender<PlumberCommand>,
     problems: Arc<Mutex<Vec<Problem>>>,
-    openings: watched::Receiver<HostBoundary>,
+    host_boundary: watched::Receiver<HostBoundary>,
     names: watched::Receiver<ContainerNames>,
     labels: watched::Receiver<Arc<OwnLabels>>,
     attachments: watched::Receiver<LocalAttachments>,
@@ -128,7 +128,7 @@ pub struct PlumbingHandle {
 /// The state that the thread publishes to its handles.
 struct PlumbingOutputs {
     problems: Arc<Mutex<Vec<Problem>>>,
-    openings: watched::Sender<HostBoundary>,
+    host_boundary: watched::Sender<HostBoundary>,
     names: watched::Sender<ContainerNames>,
     labels: watched::Sender<Arc<OwnLabels>>,
     attachments: watched::Sender<LocalAttachments>,
@@ -163,7 +163,7 @@ pub async fn start_with_services(
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (ready, opened) = oneshot::channel();
     let problems = Arc::new(Mutex::new(Vec::new()));
-    let (send_openings, openings) = watched::channel(HostBoundary::default());
+    let (send_openings, host_boundary) = watched::channel(HostBoundary::default());
     let (send_names, names) = watched::channel(ContainerNames::new());
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
     let (send_labels, labels) = watched::channel(Arc::default());
@@ -174,7 +174,7 @@ pub async fn start_with_services(
     let outputs = PlumbingOutputs {
         shortcut: send_shortcut,
         problems: Arc::clone(&problems),
-        openings: send_openings,
+        host_boundary: send_openings,
         names: send_names,
         labels: send_labels,
         attachments: send_attachments,
@@ -196,7 +196,7 @@ pub async fn start_with_services(
     let handle = PlumbingHandle {
         commands,
         problems,
-        openings,
+        host_boundary,
         names,
         labels,
         attachments,
@@ -326,8 +326,8 @@ impl PlumbingHandle {
 
     /// Watches the published ports and the host's own networks.
     #[must_use]
-    pub fn openings(&self) -> watched::Receiver<HostBoundary> {
-        self.openings.clone()
+    pub fn host_boundary(&self) -> watched::Receiver<HostBoundary> {
+        self.host_boundary.clone()
     }
 
     /// Watches the rules for edge addresses that the kernel has.
@@ -362,7 +362,7 @@ impl PlumbingHandle {
 
     /// Watches this host's containers as they come, go or are renamed.
     #[must_use]
-    pub fn residents(&self) -> watched::Receiver<LocalAttachments> {
+    pub fn local_attachments(&self) -> watched::Receiver<LocalAttachments> {
         self.attachments.clone()
     }
 
@@ -656,9 +656,9 @@ impl PlumbingOutputs {
     /// Wakes the watchers of whatever has changed.
     fn publish(&self, plumber: &Plumber) {
         send_if_changed(
-            &self.openings,
+            &self.host_boundary,
             HostBoundary {
-                published: plumber.openings(),
+                published: plumber.published_port_table(),
                 protected: plumber.protected().clone(),
                 addresses: plumber.underlay_addresses().to_vec(),
                 devices: plumber.device_addresses(),

@@ -1,4 +1,4 @@
-//! Closes the host's own idle connections to a port when a rule about requests is first enforced there.
+//! Closes the host's own idle connections to a port when a policy rule about HTTP requests is first enforced there.
 //!
 //! They do not pass the proxy, so their next request would be refused. A client that finds one closed opens another. The packet
 //! path does this for all other clients, but it has never seen these connections.
@@ -26,18 +26,18 @@ const LONG_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct UncheckedCalls {
     /// The rules whose connections have been looked at.
-    known: Vec<GuardedPorts>,
+    handled_rules: Vec<GuardedPorts>,
 }
 
 impl UncheckedCalls {
     /// Closes the idle connections under those of the rules that are new and enforced.
     pub(crate) fn close_idle(&mut self, config: &PlumbingConfig, guarded: &[GuardedPorts]) {
-        if self.known == guarded {
+        if self.handled_rules == guarded {
             return;
         }
         let new: Vec<&GuardedPorts> =
-            guarded.iter().filter(|rule| !rule.is_audited && !self.known.contains(rule)).collect();
-        self.known = guarded.to_vec();
+            guarded.iter().filter(|rule| !rule.is_audited && !self.handled_rules.contains(rule)).collect();
+        self.handled_rules = guarded.to_vec();
 
         if !new.is_empty()
             && let Err(error) = close_idle(config, &new)

@@ -100,7 +100,7 @@ pub fn watch(config: &PlumbingConfig, changed: Arc<Notify>) -> Result<(), Plumbi
     ];
     let (tables, mut new_links) = (config.tables, NewLinks::new(config.group));
     let notify = move |message: Option<&RouteNetlinkMessage>| {
-        if !new_links.explain(message) && message.is_none_or(|message| concerns_uplinks(message, tables)) {
+        if !new_links.is_link_creation(message) && message.is_none_or(|message| concerns_uplinks(message, tables)) {
             changed.notify_one();
         }
         WatchControl::Continue

@@ -91,7 +91,7 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<KernelChange>) -
         MulticastGroup::Ipv6Rule,
     ];
     follow_kernel(&groups, move |message| {
-        if new_links.explain(message) {
+        if new_links.is_link_creation(message) {
             return WatchControl::Continue;
         }
         let is_ours = message.is_none_or(|message| concerns(message, tables));
@@ -247,7 +247,7 @@ fn changes_rules(bytes: &[u8]) -> bool {
 
 /// The type and the attributes of each message in a datagram that is not about a change of our own.
 fn of_others(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    let foreign = messages(bytes).flatten().filter(|message| !nft::is_own(message.port));
+    let foreign = messages(bytes).flatten().filter(|message| !nft::is_own_pid(message.port));
     foreign.map(|message| (message.kind, netfilter::attributes(message.body)))
 }
 

@@ -39,7 +39,7 @@ impl OwnLookups {
 
 /// The upstream servers that a client's engine has chosen for it.
 pub(super) fn engine_servers(plumbing: &PlumbingHandle, client: IpAddr) -> Vec<IpAddr> {
-    let attachments = plumbing.residents().borrow().clone();
+    let attachments = plumbing.local_attachments().borrow().clone();
     let own = attachments.values().find(|link| !link.dns_servers.is_empty() && link.addresses.contains(&client));
     own.map(|link| link.dns_servers.clone()).unwrap_or_default()
 }

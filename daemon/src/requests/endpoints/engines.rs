@@ -89,7 +89,7 @@ impl EngineRequests {
 
     async fn record_omission(&self, endpoint: &str, omission: OmittedPart, why: &str) -> Result<(), ApiError> {
         let _guard = self.saving.lock().await;
-        let attachments = self.plumbing.read(|plumber| plumber.residents()).await?;
+        let attachments = self.plumbing.read(|plumber| plumber.local_attachments()).await?;
         let attachment =
             attachments.get(endpoint).ok_or_else(|| not_found("endpoint", endpoint, "overlayctl endpoint list"))?;
         let bytes = {
@@ -107,7 +107,7 @@ impl EngineRequests {
 
     /// The problems and fallbacks of the containers that exist now: one for each kind.
     pub(crate) fn problems(&self) -> Vec<Problem> {
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         let awaited = self.plumbing.labels().borrow().awaited.clone();
         let omissions = self.omissions.lock();
         let mut by_kind: BTreeMap<OmittedPart, Vec<(&str, &str)>> = BTreeMap::new();

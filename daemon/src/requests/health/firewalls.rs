@@ -137,10 +137,10 @@ impl FirewallReader {
     async fn needs(&self) -> NeededPorts {
         let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.unwrap_or_default();
         let asks_directly = |endpoint: &String| endpoint != PROXY_NAME && !is_of_docker(endpoint);
-        let has_containers = self.plumbing.residents().borrow().keys().any(asks_directly);
+        let has_containers = self.plumbing.local_attachments().borrow().keys().any(asks_directly);
         let dns_server = servers.iter().find(|server| has_containers && server.protocol == PortProtocol::Udp);
 
-        let mut addresses = self.plumbing.openings().borrow().addresses.clone();
+        let mut addresses = self.plumbing.host_boundary().borrow().addresses.clone();
         addresses.retain(|address| !address.is_loopback());
         if addresses.iter().any(IpAddr::is_ipv4) {
             addresses.retain(IpAddr::is_ipv4);

@@ -88,7 +88,7 @@ impl StatusReport {
         problems.extend_from_slice(&blocked.web);
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
             problems.retain(|problem| problem.code != INPUT_DROPPED);
-            let has_devices = !self.plumbing.openings().borrow().devices.is_empty();
+            let has_devices = !self.plumbing.host_boundary().borrow().devices.is_empty();
             problems.extend(blocked.underlay.iter().filter(|_| has_devices).map(|closure| closure.problem.clone()));
         }
         problems
@@ -248,7 +248,7 @@ impl StatusReport {
             let leases = plumber.endpoints();
             (
                 (leases.len(), plumber.shortcut_obstacle()),
-                super::other_links::problem(&active, leases, &plumber.residents()),
+                super::other_links::problem(&active, leases, &plumber.local_attachments()),
             )
         }));
         let (report, (), plumbing) =
@@ -291,7 +291,7 @@ impl StatusReport {
             OverallHealth::Healthy
         };
         let (endpoints, obstacle) =
-            plumbing.and_then(Result::ok).unwrap_or_else(|| (self.plumbing.residents().borrow().len(), None));
+            plumbing.and_then(Result::ok).unwrap_or_else(|| (self.plumbing.local_attachments().borrow().len(), None));
         let mut fast_path = crate::state::fast_path::status(&in_kernel, &self.packet_path.shared);
         if fast_path.reason.is_none() {
             fast_path.reason = obstacle.map(|why| format!("the daemon carries what containers send: {why}"));

@@ -33,7 +33,7 @@ pub(crate) struct ContainerIndex {
 
 /// Lists the endpoints of this host with their names.
 pub(crate) async fn endpoints(plumbing: &PlumbingHandle) -> Result<Vec<EndpointInfo>, PlumbingError> {
-    let (leases, attachments) = plumbing.read(|plumber| (plumber.endpoints(), plumber.residents())).await?;
+    let (leases, attachments) = plumbing.read(|plumber| (plumber.endpoints(), plumber.local_attachments())).await?;
     let info = |lease: &Lease| {
         let names =
             attachments.get(&lease.name).map(|attachment| attachment.given_names().to_vec()).unwrap_or_default();

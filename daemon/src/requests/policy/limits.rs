@@ -113,7 +113,7 @@ impl LimitRequests {
 
     /// Removes the limits of containers that are gone, because their addresses may be reused.
     pub(crate) async fn prune_limits(&self) {
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         match self.limits.prune(|lease| attachments.values().any(|attachment| attachment.lease == lease)) {
             Ok(false) => {}
             Ok(true) => self.rebuild().await,

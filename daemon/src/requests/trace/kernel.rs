@@ -21,7 +21,7 @@ impl PacketTracer {
     /// Whether an interface of this host has an address.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
         self.host_info.addresses.contains(&address)
-            || self.plumbing.openings().borrow().addresses.contains(&address)
+            || self.plumbing.host_boundary().borrow().addresses.contains(&address)
             || self.source_towards(address) == Some(address)
     }
 
@@ -106,7 +106,9 @@ impl PacketTracer {
         }
 
         let protocol = ServiceProtocol::ALL.into_iter().find(|known| known.number() == packet.protocol);
-        if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol?, called)).await.ok()? {
+        if let Some(destination) =
+            self.plumbing.read(move |plumber| plumber.external_port_target(protocol?, called)).await.ok()?
+        {
             return self.through_service(packet, sender, &destination);
         }
         if let Some(target) = self.published_target(&tuple_of(packet)).await.filter(|_| is_to_host) {

@@ -19,7 +19,7 @@ impl PacketTracer {
         }
 
         // Docker's plugin passes queries on from the host, so they do not meet the firewall's rules for containers.
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         let (endpoint, _) = attachments.iter().find(|(_, attachment)| attachment.addresses.contains(&packet.src))?;
         let problem = if is_of_docker(endpoint) {
             self.engine_requests.name_problem()?
@@ -47,7 +47,7 @@ impl PacketTracer {
     /// The doubt about a packet from or to a Docker container of this host, while some of those are cut off.
     pub(super) fn detachment_warning(&self, packet: &TracedPacket) -> Option<String> {
         let problem = self.engine_requests.detachment()?;
-        let attachments = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.local_attachments().borrow().clone();
         let mut ends = attachments
             .iter()
             .filter(|(_, it)| it.addresses.contains(&packet.src) || it.addresses.contains(&packet.dst));

@@ -53,7 +53,7 @@ impl ExposureReader {
     pub(crate) async fn report(&self, exposure_context: ExposureContext) -> Result<HostExposure, ApiError> {
         let kernel = self.host_reader.plumbing.read(|plumber| KernelPorts {
             published: plumber.published(),
-            entrances: plumber.entrances(),
+            entrances: plumber.external_ports(),
             servers: plumber.servers().iter().map(|server| (server.protocol.number(), server.asked)).collect(),
         });
         let kernel = kernel.await?;

@@ -73,7 +73,7 @@ pub(super) fn closed_chains<'a>(
     ours: &'a str,
     tun: &'a str,
 ) -> impl Iterator<Item = ForeignChain<'a>> {
-    dropping(tables, ours).filter(move |found| !is_open(found, tun))
+    dropping_chains(tables, ours).filter(move |found| !is_open(found, tun))
 }
 
 /// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that
@@ -81,7 +81,7 @@ pub(super) fn closed_chains<'a>(
 #[must_use]
 pub fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
     let admits = |word: &str| word == "accept" || word.starts_with("filter_FWD_");
-    dropping(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
+    dropping_chains(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
 }
 
 /// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
@@ -118,14 +118,16 @@ pub fn bridge_problems<'a>(
     bridge: &'a str,
 ) -> impl Iterator<Item = Problem> {
     let link = PacketInterface::Named(bridge);
-    dropping(tables, ours).filter(move |found| drops(found, link, link, ConntrackState::Untracked)).map(move |found| {
-        problem(
-            FIREWALL,
-            format!("{found} drops packets between the containers on bridge {bridge}"),
-            "br_netfilter shows bridged packets to the firewall, which has no rule for them",
-            remedy(&found, bridge, &[(Some(bridge), Some(bridge))]).line(),
-        )
-    })
+    dropping_chains(tables, ours).filter(move |found| drops(found, link, link, ConntrackState::Untracked)).map(
+        move |found| {
+            problem(
+                FIREWALL,
+                format!("{found} drops packets between the containers on bridge {bridge}"),
+                "br_netfilter shows bridged packets to the firewall, which has no rule for them",
+                remedy(&found, bridge, &[(Some(bridge), Some(bridge))]).line(),
+            )
+        },
+    )
 }
 
 /// Reports a problem if firewalld rejects packets to published ports, whatever its zones allow.
@@ -134,17 +136,19 @@ pub fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Pr
     let rejects = |found: &ForeignChain<'_>| {
         drops(found, PacketInterface::Other, PacketInterface::Named(tun), ConntrackState::Translated)
     };
-    dropping(tables, ours).filter(|found| found.manager() == FirewallManager::Firewalld).find(rejects).map(|_| {
-        problem(
-            FIREWALL,
-            "firewalld rejects packets to published ports",
-            "with StrictForwardPorts=yes it forwards only the ports that it has translated itself",
-            ALLOW_TRANSLATED,
-        )
-    })
+    dropping_chains(tables, ours).filter(|found| found.manager() == FirewallManager::Firewalld).find(rejects).map(
+        |_| {
+            problem(
+                FIREWALL,
+                "firewalld rejects packets to published ports",
+                "with StrictForwardPorts=yes it forwards only the ports that it has translated itself",
+                ALLOW_TRANSLATED,
+            )
+        },
+    )
 }
 
-fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
+fn dropping_chains<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
     chains_at("forward", tables, ours).filter(|found| found.chain.drops_by_default())
 }
 
@@ -205,13 +209,13 @@ fn remedy(found: &ForeignChain<'_>, interface: &str, directions: &[(Option<&str>
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
             FirewallRemedy::Commands(matches(["in on", "out on"]).map(pair).collect())
         }
-        FirewallManager::Firewalld => FirewallRemedy::Commands(firewalld(found.table, interface)),
+        FirewallManager::Firewalld => FirewallRemedy::Commands(firewalld_commands(found.table, interface)),
     }
 }
 
 /// Commands for a zone that admits the packets of an interface, and a policy for traffic into that zone. firewalld
 /// refuses to create either twice, so those that exist are left out.
-fn firewalld(table: &NftTable<'_>, interface: &str) -> Vec<(String, String)> {
+fn firewalld_commands(table: &NftTable<'_>, interface: &str) -> Vec<(String, String)> {
     let permanent = |args: String| format!("firewall-cmd --permanent {args}");
     let pair = |apply, undo| (permanent(apply), permanent(undo));
     let reload = || "firewall-cmd --reload".to_owned();

@@ -66,5 +66,5 @@ fn apply(script: &str) -> Result<(), PlumbingError> {
         return Ok(());
     }
     let output = nft::run(&["-f", "-"], script)?;
-    if output.status.success() { Ok(()) } else { Err(nft::refused("change the FORWARD chain", &output)) }
+    if output.status.success() { Ok(()) } else { Err(nft::refusal_error("change the FORWARD chain", &output)) }
 }

@@ -1,4 +1,4 @@
-//! Single rules of other firewalls that drop forwarded packets of the overlay. The owner's rules come first, so they are only named.
+//! Single rules of other firewalls that drop forwarded packets of the overlay. They are only reported, never overridden.
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
@@ -31,7 +31,7 @@ pub fn judge(tables: &[NftTable<'_>], ours: &str, packet: &PacketPattern<'_>, en
 
 /// Names a rule that drops all that this host's containers send into the overlay, or get from it. Chains that lack our accept rules are
 /// reported with their remedy instead.
-pub(crate) fn blocking(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
+pub(crate) fn blocking_rule_problem(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
     let tun = PacketInterface::Named(&config.interface);
     if closed_chains(tables, &config.nft_table, &config.interface).next().is_some() {
         return None;
@@ -69,7 +69,7 @@ pub(crate) fn blocking(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Opti
 }
 
 /// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
-pub(crate) fn bypassed(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
+pub(crate) fn bypassed_rule_problem(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
     let is_ours = |rule: &[&str], manager: FirewallManager| {
         // The plugin moves its own rules.
         let is_fixed =
@@ -109,7 +109,8 @@ mod tests {
             "table ip filter {{\nchain FORWARD {{\ntype filter hook forward priority 0; policy drop;\n{rules}\n}}\n}}"
         );
         let config = config(std::path::Path::new("/"));
-        [blocking, bypassed].map(|find| find(&tables(&listing), &config).map(|problem| problem.what))
+        [blocking_rule_problem, bypassed_rule_problem]
+            .map(|find| find(&tables(&listing), &config).map(|problem| problem.what))
     }
 
     #[test]
@@ -121,8 +122,8 @@ mod tests {
             ("iifname eth0 drop", false),
             ("tcp dport 25 drop", false),
         ] {
-            let [blocking, _] = found(&format!("{rule}\n{OURS}"));
-            assert_eq!(blocking.is_some_and(|what| what.contains(rule)), blocks, "{rule}");
+            let [blocking_rule_problem, _] = found(&format!("{rule}\n{OURS}"));
+            assert_eq!(blocking_rule_problem.is_some_and(|what| what.contains(rule)), blocks, "{rule}");
         }
     }
 

@@ -19,17 +19,17 @@ const MAX_BLOCKS_AFTER_CUT: usize = MAX_NETWORK_BLOCKS - 4;
 
 /// Gives a network an address in one of `ranges`, from the largest chunk. The default network takes no block: the chunk
 /// just ceases to be another network's.
-pub(super) fn largest(
+pub(super) fn allocate_from_largest(
     space: &AddressSpace,
     network: &str,
     pool: &[Prefix],
     ranges: &[&Prefix],
 ) -> Option<AddressGrant> {
-    if space.supply == BlockSupply::WholeBlocks || space.check_count(network, 1).is_err() {
+    if space.supply == BlockSupply::WholeBlocks || space.check_block_count(network, 1).is_err() {
         return None;
     }
     let own = space.own.iter().filter(|own| own.is_ipv4());
-    let mut level: Vec<Prefix> = own.flat_map(|own| space.candidates(own, pool)).collect();
+    let mut level: Vec<Prefix> = own.flat_map(|own| space.candidate_blocks(own, pool)).collect();
     while !level.is_empty() {
         level.retain(|chunk| {
             let is_closed = |owner: &String| owner == network || space.uncut.contains(owner);
@@ -37,7 +37,7 @@ pub(super) fn largest(
                 && (space.taken_in(chunk).count() as u128) < size(chunk)
                 && !space.blocks.iter().any(|(owner, block)| block.covers(chunk) && is_closed(owner))
         });
-        let offers = level.iter().filter_map(|chunk| offer(space, network, *chunk, ranges));
+        let offers = level.iter().filter_map(|chunk| grant_for_chunk(space, network, *chunk, ranges));
         if let Some((_, grant)) = offers.min_by_key(|(crowding, _)| *crowding) {
             return Some(grant);
         }
@@ -48,7 +48,7 @@ pub(super) fn largest(
 
 /// Returns the block for a claimed address: the usual one if it is free, or the largest free chunk of it if it has been
 /// divided among networks already, or if chunks are asked for.
-pub(super) fn around(space: &AddressSpace, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
+pub(super) fn block_around(space: &AddressSpace, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
     let is_divided =
         space.supply == BlockSupply::Pieces || space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
     let longest = if is_divided && usual.is_ipv4() { 32 } else { usual.len() };
@@ -57,7 +57,12 @@ pub(super) fn around(space: &AddressSpace, own: &Prefix, usual: Prefix, address:
 }
 
 /// Returns the grant of a chunk that can be given, and the number of addresses taken in the block that it is cut from.
-fn offer(space: &AddressSpace, network: &str, chunk: Prefix, ranges: &[&Prefix]) -> Option<(usize, AddressGrant)> {
+fn grant_for_chunk(
+    space: &AddressSpace,
+    network: &str,
+    chunk: Prefix,
+    ranges: &[&Prefix],
+) -> Option<(usize, AddressGrant)> {
     if space.taken_in(&chunk).next().is_some() {
         return None;
     }

@@ -22,7 +22,10 @@ use super::settings::KernelSettings;
 use crate::ipam::{AddressGrant, AddressSpace, BlockSupply, IpamOwner};
 use crate::lease::{LeaseStore, unix};
 use crate::network_store::NetworkStore;
-use crate::remembered::{AddressAssignee, ReleasedAddress, claim, former_addresses, recall, spare, surplus};
+use crate::remembered::{
+    AddressAssignee, ReleasedAddress, add_former_addresses, allocate_avoiding_remembered, claim, evicted,
+    former_addresses,
+};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -116,7 +119,7 @@ impl AddressManager {
 
     /// Chooses the addresses of a new endpoint and, in a network of mode `bridge`, its bridge. `identity` names the container, if its
     /// plugin knows more than the request says.
-    pub(super) fn place(
+    pub(super) fn place_endpoint(
         &mut self,
         request: &EndpointRequest,
         identity: Option<&str>,
@@ -143,10 +146,10 @@ impl AddressManager {
             if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
-            grant = recall(&space, grant, network, &options.pool, &former, &remembered);
+            grant = add_former_addresses(&space, grant, network, &options.pool, &former, &remembered);
             let keep = self.plugin_reservations.assigned_networks();
             let fill = |space: &AddressSpace| space.clone().fill(grant.clone(), network, &options.pool, &keep);
-            grant = spare(&space, network, &remembered, fill)?;
+            grant = allocate_avoiding_remembered(&space, network, &remembered, fill)?;
         }
         let since = former.iter().find(|(address, _)| grant.addresses.contains(address)).map(|(_, since)| *since);
         let tenant =
@@ -156,7 +159,7 @@ impl AddressManager {
         let is_bridged = options.mode == NetworkMode::Bridge;
         self.save_blocks(network, options, &grant)?;
         let addresses = grant.addresses;
-        self.end_cooldown(&[&addresses[..], &surplus(&remembered)].concat(), endpoints)?;
+        self.end_cooldown(&[&addresses[..], &evicted(&remembered)].concat(), endpoints)?;
         if !is_bridged {
             return Ok(EndpointPlacement { addresses, tenant, is_return, bridge: None, on_link: Vec::new() });
         }
@@ -208,7 +211,7 @@ impl AddressManager {
         let since = former.iter().find(|(known, _)| *known == address).map(|(_, since)| *since);
         let assignee = assignee.map(|it| AddressAssignee { since_unix: since.unwrap_or(it.since_unix), ..it });
         let held = self.plugin_reservations.reserve_for(address, &request.owner, assignee, now)?;
-        self.end_cooldown(&surplus(&remembered), endpoints)?;
+        self.end_cooldown(&evicted(&remembered), endpoints)?;
         Ok(held)
     }
 
@@ -350,7 +353,7 @@ impl AddressManager {
         if let Some(proxy) = leases.of_absent_proxy() {
             remembered.retain(|known| !proxy.addresses.contains(&known.address));
         }
-        remembered.sort_by_key(ReleasedAddress::rank);
+        remembered.sort_by_key(ReleasedAddress::eviction_rank);
         remembered
     }
 
@@ -375,7 +378,7 @@ impl AddressManager {
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let mut options = self.network_options(network)?;
         if network != DEFAULT_NETWORK {
-            options.pool = confined(&options.pool, request.part.as_ref());
+            options.pool = restrict_pool(&options.pool, request.part.as_ref());
             // An address in its cooldown does not prevent a new block around it, and stays taken inside the block.
             let is_aside = |taken_by: &IpamOwner| match taken_by {
                 IpamOwner::Plugin(owner) => *owner == request.owner,
@@ -387,7 +390,8 @@ impl AddressManager {
         if let Some(address) = request.address {
             return claim(&space, network, &options.pool, &[address], remembered);
         }
-        let recalled = recall(&space, AddressGrant::default(), network, &options.pool, former, remembered);
+        let recalled =
+            add_former_addresses(&space, AddressGrant::default(), network, &options.pool, former, remembered);
         if !recalled.addresses.is_empty() {
             return Ok(recalled);
         }
@@ -397,7 +401,7 @@ impl AddressManager {
             DEFAULT_NETWORK => space.allocate_within(&request.within),
             _ => space.allocate_part(network, &options.pool, &request.within),
         };
-        spare(&space, network, remembered, |space| space.give(&keep, find))
+        allocate_avoiding_remembered(&space, network, remembered, |space| space.give(&keep, find))
     }
 
     /// Refuses gateways that are not reserved for the owner of the request.
@@ -509,7 +513,7 @@ fn taken(owners: impl Iterator<Item = (IpAddr, IpamOwner)>) -> BTreeMap<IpAddr, 
 }
 
 /// Confines a pool to a part of the host's prefix. An empty pool becomes that part.
-fn confined(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
+fn restrict_pool(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
     let Some(part) = part else { return pool.to_vec() };
     if pool.is_empty() {
         return vec![*part];

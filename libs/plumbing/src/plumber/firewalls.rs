@@ -28,7 +28,7 @@ pub(super) struct ForeignFirewalls {
     block_overlay: bool,
     tracking: UnderlayTracking,
     /// The families that the host has forwarded for the overlay alone at some time since the daemon started.
-    first_to_forward: BTreeSet<IpFamily>,
+    ever_overlay_only: BTreeSet<IpFamily>,
 }
 
 /// The features in use on this host whose traffic a firewall may drop.
@@ -64,7 +64,7 @@ impl ForeignFirewalls {
             evaluated: None,
             block_overlay: false,
             tracking: config.underlay_tracking,
-            first_to_forward: BTreeSet::new(),
+            ever_overlay_only: BTreeSet::new(),
             config,
         }
     }
@@ -75,14 +75,14 @@ impl ForeignFirewalls {
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
-    pub(super) fn cause_problems(&self) -> bool {
+    pub(super) fn has_problems(&self) -> bool {
         self.block_overlay || self.evaluated.as_ref().is_some_and(|(_, found)| !found.is_empty())
     }
 
     /// Reads the other firewalls and adapts to them. Returns the problems that remain.
     pub(super) fn scan(&mut self, shortcut: &mut ShortcutReconciler, transit: &TransitNetworks) -> Vec<Problem> {
-        self.first_to_forward.extend(&transit.closed);
-        let has_handed_over = self.first_to_forward.len() > transit.closed.len();
+        self.ever_overlay_only.extend(&transit.overlay_only_families);
+        let has_handed_over = self.ever_overlay_only.len() > transit.overlay_only_families.len();
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let read = || {
             let chains = firewall::chains()?;
@@ -99,7 +99,7 @@ impl ForeignFirewalls {
         };
         let tables = ruleset::tables(&listing);
         let mut problems = firewall::forward::problems(&tables, ours, tun);
-        let blocking = firewall::refusals::blocking(&tables, &self.config);
+        let blocking = firewall::refusals::blocking_rule_problem(&tables, &self.config);
         shortcut.remove_stale(&chains);
         shortcut.set_blocked(blocking.is_some() || firewall::forward::must_see(&tables, ours, tun));
         problems.extend(blocking);
@@ -109,7 +109,7 @@ impl ForeignFirewalls {
         self.tracking = if may_drop { UnderlayTracking::Track } else { self.config.underlay_tracking };
         // A port may stay closed for good, so it is no reason to scan again whenever a busy firewall changes.
         self.block_overlay = !problems.is_empty();
-        problems.extend(firewall::refusals::bypassed(&tables, &self.config));
+        problems.extend(firewall::refusals::bypassed_rule_problem(&tables, &self.config));
         self.listing = listing;
         self.evaluated = None;
         problems.extend(closed);

@@ -1,4 +1,4 @@
-//! The names and numbers that identify our plumbing. They are saved before anything is made and stay until it is removed.
+//! Footprints: the names and numbers that identify our plumbing. They are saved before anything is made and stay until it is removed.
 //!
 //! The plumbing stays on the host while no daemon runs. The saved footprints let a later start find what an earlier configuration
 //! left under other names, and let a removal work without any configuration.

@@ -58,18 +58,21 @@ impl ForeignBridges {
     /// Notes what the host forwards without the overlay.
     pub(super) fn scan_forwarding(&mut self, config: &PlumbingConfig, links: &[HostLink], sysctl: &Sysctl) {
         let is_closed = |family: &IpFamily| sysctl.forwards_for_overlay(config, *family);
-        let closed: Vec<IpFamily> = IpFamily::ALL.into_iter().filter(is_closed).collect();
-        self.transit =
-            TransitNetworks { lans: std::mem::take(&mut self.transit.lans), closed, ..TransitNetworks::default() };
-        if self.transit.closed.is_empty() {
+        let overlay_only_families: Vec<IpFamily> = IpFamily::ALL.into_iter().filter(is_closed).collect();
+        self.transit = TransitNetworks {
+            lans: std::mem::take(&mut self.transit.lans),
+            overlay_only_families,
+            ..TransitNetworks::default()
+        };
+        if self.transit.overlay_only_families.is_empty() {
             return;
         }
 
-        if self.transit.closed.contains(&IpFamily::V4) {
+        if self.transit.overlay_only_families.contains(&IpFamily::V4) {
             self.transit.routing = sysctl.routing_interfaces();
         }
         for link in links.iter().filter(|link| self.bridged.contains_key(&link.name)) {
-            self.transit.hardware.extend(<[u8; 6]>::try_from(&link.hardware[..]));
+            self.transit.hardware_addresses.extend(<[u8; 6]>::try_from(&link.hardware[..]));
             if link.kind == Some(InfoKind::Bridge) {
                 self.transit.bridges.insert(link.name.clone());
             }

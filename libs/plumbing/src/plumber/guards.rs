@@ -83,7 +83,10 @@ impl GuardReconciler {
 
     /// Sets the host policy for the next reconcile.
     pub(super) fn set_host_policy(&mut self, policy: &HostPolicy) {
-        self.keep(policy, host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref()));
+        self.store_policy(
+            policy,
+            host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref()),
+        );
     }
 
     /// Sets what the rules on published ports need, for the next reconcile. Returns whether the table will change.
@@ -101,12 +104,12 @@ impl GuardReconciler {
         &self.policy
     }
 
-    fn keep(&mut self, policy: &HostPolicy, script: String) {
+    fn store_policy(&mut self, policy: &HostPolicy, script: String) {
         self.policy = policy.clone();
         (self.host_script, self.guarded) = (script, policy.guarded().to_vec());
         self.names_host_addresses = !policy.groups(KernelPath::ToNode).is_empty();
 
-        self.guarded_for_host = guarded::for_host(&self.config, policy);
+        self.guarded_for_host = guarded::ports_guarded_for_host(&self.config, policy);
         if !self.guarded_for_host.is_empty() {
             self.diverted = DiversionHistory::Earlier;
         }
@@ -126,7 +129,7 @@ impl GuardReconciler {
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         let script = host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref());
         self.host_policy.ensure(&script, TableVerification::Skip)?;
-        self.keep(policy, script);
+        self.store_policy(policy, script);
         self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
         Ok(())
     }
@@ -142,7 +145,7 @@ impl GuardReconciler {
     }
 
     /// Says whether all tables that this endpoint needs are active.
-    pub(super) fn cover(&self, lease: &Lease) -> bool {
+    pub(super) fn are_active_for(&self, lease: &Lease) -> bool {
         self.are_active() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())
     }
 
@@ -207,7 +210,7 @@ impl GuardReconciler {
             (inputs.learned.clone(), inputs.virtuals.to_vec(), inputs.dns_blocked.clone());
         let transit = inputs.transit.clone();
         let write = move |links: &[VethAttachment]| {
-            guard::script_beside(&config, &learned, &virtuals, links, &blocked, &transit)
+            guard::script_with_transit(&config, &learned, &virtuals, links, &blocked, &transit)
         };
         let result = self.guard.ensure(NftScript::per_link(inputs.attachments, write), scope.verification());
         outcome.note_if_changed(result, || format!("installed the nft tables {}", self.config.nft_table));

@@ -49,7 +49,7 @@ impl<'a> VethSpec<'a> {
         if settings.working_addresses(lease).any(|address| address.is_ipv6()) {
             gateways.push((GATEWAY_V6, 64));
         }
-        Self { lease, is_guarded: guards.cover(lease), gateways }
+        Self { lease, is_guarded: guards.are_active_for(lease), gateways }
     }
 }
 
@@ -245,7 +245,8 @@ impl LinkReconciler {
         guards: &GuardReconciler,
         outcome: &ReconcileOutcome,
     ) -> Result<(), PlumbingError> {
-        let is_bound = |link: &HostLink| (lease.bridge.is_none() || link.controller.is_some()) && guards.cover(lease);
+        let is_bound =
+            |link: &HostLink| (lease.bridge.is_none() || link.controller.is_some()) && guards.are_active_for(lease);
         match self.kernel.link(&lease.host_ifname).await? {
             Some(link) if link.up && is_bound(&link) => Ok(()),
             Some(_) => Err(outcome.problems.first().map_or_else(

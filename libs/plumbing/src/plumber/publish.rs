@@ -63,7 +63,7 @@ pub(super) struct SourceRestrictions {
     /// The only peers whose DNS queries are answered.
     pub(super) spokes: Vec<Prefix>,
     /// The protocols, ports and addresses that Services have.
-    pub(super) taken: Vec<(ServiceProtocol, u16, Prefix)>,
+    pub(super) service_ports: Vec<(ServiceProtocol, u16, Prefix)>,
 }
 
 /// The host's addresses, and the sockets that listen with the protocol of a request.
@@ -117,7 +117,7 @@ impl PortPublisher {
 
     /// Returns the packet path's view of the published ports.
     pub(super) fn openings(&self) -> PublishedPortTable {
-        self.ports.openings(&self.config)
+        self.ports.published_port_table(&self.config)
     }
 
     /// Says whether the table has been installed but not listed yet.
@@ -262,7 +262,7 @@ impl PortPublisher {
         let is_this = |port: &PublishedPort| {
             (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
                 && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
-                && [&port.owner, &request.owner].iter().all(|owner| asks_with_each_link(owner))
+                && [&port.owner, &request.owner].iter().all(|owner| requests_ports_per_link(owner))
         };
         let namespace_of = |endpoint: Option<&str>| Some(targets.leases.live(endpoint?)?.netns.as_str());
         let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
@@ -322,8 +322,8 @@ impl PortPublisher {
         restrictions: &SourceRestrictions,
     ) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
-        let SourceRestrictions { internal, dns_blocked, taken, .. } = restrictions;
-        let script = table::script_beside(taken, &self.config, &self.own_servers, internal, dns_blocked, ports);
+        let SourceRestrictions { internal, dns_blocked, service_ports, .. } = restrictions;
+        let script = table::script_beside(service_ports, &self.config, &self.own_servers, internal, dns_blocked, ports);
         let script = own::merged(&self.config, &script, &own::spokes_script(&self.config, &restrictions.spokes));
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();
@@ -359,7 +359,7 @@ impl PortPublisher {
 }
 
 /// Whether an owner is an engine that asks for a container's ports with each of its links.
-fn asks_with_each_link(owner: &str) -> bool {
+fn requests_ports_per_link(owner: &str) -> bool {
     [CNI_OWNER, PODMAN_OWNER].iter().any(|start| owner.starts_with(start))
 }
 

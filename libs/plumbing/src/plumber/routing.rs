@@ -27,7 +27,7 @@ const MAX_SHOWN: usize = 8;
 /// The most former underlay addresses that are retained, newest first: two for each member of the largest cluster.
 const MAX_FORMER_UNDERLAY: usize = 2048;
 /// How many requests to add a route may be in flight at once.
-const ROUTES_AT_ONCE: usize = 64;
+const MAX_ROUTES_IN_FLIGHT: usize = 64;
 
 /// The routing tables and rules of the overlay.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) struct RouteReconciler {
     /// The routes that our tables were last given.
     installed: BTreeMap<RouteKey, IpRouteSpec>,
     /// The rules for guarded ports that the kernel was last given.
-    guarding: BTreeSet<IpRuleSpec>,
+    guarded_port_rules: BTreeSet<IpRuleSpec>,
 }
 
 impl RouteReconciler {
@@ -56,7 +56,7 @@ impl RouteReconciler {
             host_networks: HostNetworks::default(),
             protected: ProtectedNetworks::default(),
             installed: BTreeMap::new(),
-            guarding: BTreeSet::new(),
+            guarded_port_rules: BTreeSet::new(),
         }
     }
 
@@ -188,7 +188,7 @@ impl RouteReconciler {
         let mut missing: Vec<_> = missing.into_iter().collect();
         missing.sort_by_key(|(_, spec)| spec.target != IpRouteTarget::Elsewhere);
         let put = async |(key, spec)| (key, self.kernel.put_route(key, &spec, self.config.route_protocol).await);
-        let mut puts = stream::iter(missing).map(put).buffered(ROUTES_AT_ONCE);
+        let mut puts = stream::iter(missing).map(put).buffered(MAX_ROUTES_IN_FLIGHT);
         while let Some((key, result)) = puts.next().await {
             outcome.note(result, || format!("added route {} to table {}", key.destination, key.table));
         }
@@ -201,13 +201,13 @@ impl RouteReconciler {
         guarded: &[GuardedPorts],
         outcome: &mut ReconcileOutcome,
     ) {
-        let guarding = desired::guarding_rules(&self.config, guarded);
-        if scope == ReconcileScope::Changes && guarding == self.guarding {
+        let guarded_port_rules = desired::guarding_rules(&self.config, guarded);
+        if scope == ReconcileScope::Changes && guarded_port_rules == self.guarded_port_rules {
             return;
         }
-        self.guarding = guarding;
+        self.guarded_port_rules = guarded_port_rules;
 
-        let mut missing = &desired::rules(&self.config) | &self.guarding;
+        let mut missing = &desired::rules(&self.config) | &self.guarded_port_rules;
         let mut stale = Vec::new();
         for family in IpFamily::ALL {
             let present = match self.kernel.rules(family).await {
@@ -239,8 +239,8 @@ impl RouteReconciler {
     }
 
     /// Reports the prefixes of peers that yield to a network of the host, wholly or in part.
-    pub(super) fn shadowed(&self) -> Vec<Problem> {
-        let shadowed = |prefix: Prefix| {
+    pub(super) fn shadowed_prefix_problems(&self) -> Vec<Problem> {
+        let shadowed_prefix_problems = |prefix: Prefix| {
             let (first, others) = self.protected.overlapping(&prefix).split_first()?;
             let place = match self.host_networks.own().find(|(network, _)| network == first) {
                 Some((_, interface)) => format!("{first} on {interface}"),
@@ -258,11 +258,11 @@ impl RouteReconciler {
             ))
         };
         let learned = desired::learned_destinations(&self.config, &self.learned);
-        learned.into_iter().filter_map(shadowed).take(MAX_SHOWN).collect()
+        learned.into_iter().filter_map(shadowed_prefix_problems).take(MAX_SHOWN).collect()
     }
 
     /// Reports where the pool or a range of virtual addresses overlaps a network of the host.
-    pub(super) fn overlaps(&self) -> Vec<Problem> {
+    pub(super) fn overlap_problems(&self) -> Vec<Problem> {
         let beside_flannel = self.learned.unmoved.as_ref().map(|_| self.host_networks.clone().without_flannel());
         let networks = beside_flannel.as_ref().unwrap_or(&self.host_networks);
         let overlap = |range: &Prefix| Some((*range, networks.overlap(range)?));

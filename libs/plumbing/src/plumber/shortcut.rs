@@ -1,4 +1,5 @@
-//! Maintains the [`shortcut`] table. Each reconcile decides what it should be, and it is installed when the thread is idle.
+//! Maintains the [`shortcut`] table, with which packets between containers and the TUN skip the host's IP stack.
+//! Each reconcile decides what it should be, and it is installed when the thread is idle.
 //!
 //! A table that lacks a link only costs speed. One that forwards to a deleted link loses packets, so it is replaced at once.
 
@@ -22,12 +23,12 @@ use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall};
 
 /// How long after a restart the last run's table stays. Replacing it sends some packets to the workers, which are not ready for
 /// them until the peers know the new daemon.
-const KEPT_FOR: Duration = Duration::from_secs(3);
+const KEEP_AFTER_RESTART: Duration = Duration::from_secs(3);
 
 /// The reasons for which other firewalls rule the table out.
-const MUST_SEE: &str = "another firewall must see their packets";
-const LEGACY: &str = "iptables-legacy may filter their packets";
-const SAVED: &str = "on this kernel, nftables.service could not load a ruleset saved with the shortcut";
+const FIREWALL_REASON: &str = "another firewall must see their packets";
+const LEGACY_IPTABLES_REASON: &str = "iptables-legacy may filter their packets";
+const SAVED_RULESET_REASON: &str = "on this kernel, nftables.service could not load a ruleset saved with the shortcut";
 
 /// The devices that a table forwards to, by interface index.
 #[derive(Debug, Clone, Default)]
@@ -38,7 +39,7 @@ struct ShortcutTargets {
 
 impl ShortcutTargets {
     /// Whether a destination that both have lies behind different devices.
-    fn contradict(&self, other: &Self) -> bool {
+    fn conflicts_with(&self, other: &Self) -> bool {
         self.tun.zip(other.tun).is_some_and(|(one, other)| one != other)
             || self.links.iter().any(|(address, index)| other.links.get(address).is_some_and(|other| other != index))
     }
@@ -99,7 +100,7 @@ impl ShortcutReconciler {
     }
 
     /// Why containers' packets have to pass the host's IP stack, if they do.
-    pub(super) fn obstacle(&self) -> Option<String> {
+    pub(super) fn disabled_reason(&self) -> Option<String> {
         let off = (!self.config.shortcut).then_some("plumbing.shortcut is off");
         // The further lines of an error of `nft` repeat the rule.
         let failure = self.failure.as_deref().and_then(|cause| cause.lines().next());
@@ -107,7 +108,7 @@ impl ShortcutReconciler {
     }
 
     /// Reports that the kernel has refused the table.
-    pub(super) fn fallback(&self) -> Option<Problem> {
+    pub(super) fn fallback_problem(&self) -> Option<Problem> {
         let cause = self.failure.as_deref()?.lines().next()?;
         let what = "the daemon carries what containers send, which is slower than the fast path";
         Some(problem("SHORTCUT_REFUSED", what, cause, "update nft or the kernel, or set plumbing.shortcut = false"))
@@ -116,9 +117,9 @@ impl ShortcutReconciler {
     /// Notes whether another firewall must see the overlay's packets. If so, the table is removed at once.
     pub(super) fn set_blocked(&mut self, is_blocked: bool) {
         self.blocked = is_blocked
-            .then_some(MUST_SEE)
-            .or_else(|| firewall::legacy::may_have_filter().then_some(LEGACY))
-            .or_else(|| firewall::saved::forbids_netdev().then_some(SAVED));
+            .then_some(FIREWALL_REASON)
+            .or_else(|| firewall::legacy::may_have_filter().then_some(LEGACY_IPTABLES_REASON))
+            .or_else(|| firewall::saved::forbids_netdev().then_some(SAVED_RULESET_REASON));
         if self.blocked.is_some() {
             self.install(TableVerification::Skip);
         }
@@ -132,7 +133,7 @@ impl ShortcutReconciler {
     /// Keeps the table of the last run until the first [`Self::apply`]. Flows on the fast path depend on it.
     pub(super) fn adopt(&mut self) {
         self.is_adopted = true;
-        self.kept = Some((Instant::now() + KEPT_FOR, None));
+        self.kept = Some((Instant::now() + KEEP_AFTER_RESTART, None));
     }
 
     /// The earliest time for [`Self::apply`].
@@ -149,7 +150,7 @@ impl ShortcutReconciler {
 
     /// Whether the kernel's table may send packets to a device that is gone. The targets of the last run's table are unknown.
     pub(super) fn may_misroute(&self) -> bool {
-        (self.is_adopted && self.kept.is_none()) || self.installed_targets.contradict(&self.desired_targets)
+        (self.is_adopted && self.kept.is_none()) || self.installed_targets.conflicts_with(&self.desired_targets)
     }
 
     /// Removes a shortcut table that this process did not install. It may come from a saved ruleset, whose interface indexes belong to
@@ -207,7 +208,7 @@ impl ShortcutReconciler {
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);
             let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
             let must_see = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
-            self.blocked = must_see.then_some(MUST_SEE);
+            self.blocked = must_see.then_some(FIREWALL_REASON);
         }
         self.install(verification);
     }

@@ -26,7 +26,7 @@ use overlay_wire::kubernetes::ServiceProtocol;
 
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
-use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
+use crate::nft::{FROM_OTHER_ENGINES, dns_bridge_sets, line, list_of, prefix_set};
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
@@ -214,7 +214,7 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
             // The ports below are the translator's.
             let service = format!("{}-{}", SocketAddr::new(service, TRANSLATOR_PORTS.end), u16::MAX);
             // Docker 28 drops packets for its containers from any interface but their bridge.
-            for from in [&format!("iifgroup {group}"), FROM_OTHERS] {
+            for from in [&format!("iifgroup {group}"), FROM_OTHER_ENGINES] {
                 line(text, 2, format_args!("{from} oifname \"{tun}\" {to} snat {family} to {service}"));
             }
         }
@@ -240,7 +240,8 @@ fn base_chains(text: &mut String, config: &PlumbingConfig) {
             "  {asks}meta l4proto {{ 6, 17 }} th dport {{ {NAMES_PORT}, {SERVICES_PORT} }} jump servers"
         ));
         if hook == "prerouting" {
-            contents.push(format!("  {FROM_OTHERS} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} jump servers"));
+            contents
+                .push(format!("  {FROM_OTHER_ENGINES} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} jump servers"));
         }
         for protocol in ["tcp", "udp"] {
             contents.push(format!("  {protocol} dport @published_{protocol} fib daddr type local jump published"));

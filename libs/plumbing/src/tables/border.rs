@@ -1,4 +1,4 @@
-//! The guard's rules for traffic that crosses between the overlay and the host's other networks by exception.
+//! Exceptions in the [guard](super::guard), our anti-spoofing nft table, for traffic between the overlay and the host's other networks.
 //!
 //! | exception | on | how |
 //! | --- | --- | --- |
@@ -19,7 +19,7 @@ use crate::{LearnedRoutes, PlumbingConfig};
 const FAMILIES: [(IpFamily, &str, &str, u8); 2] =
     [(IpFamily::V4, "ip", "ipv4_addr", 4), (IpFamily::V6, "ip6", "ipv6_addr", 6)];
 /// How many ports of pods may have such connections, and how long after the node's last packet a pod can still reply.
-const MASKED: &str = "size 65535; flags dynamic,timeout; timeout 1h;";
+const MASKED_SET_OPTIONS: &str = "size 65535; flags dynamic,timeout; timeout 1h;";
 
 /// The lines that the guard's table gains, by their place.
 #[derive(Debug, Default)]
@@ -39,11 +39,11 @@ pub(super) struct BorderRules {
 impl BorderRules {
     pub(super) fn new(config: &PlumbingConfig, learned: &LearnedRoutes) -> Self {
         let mut rules = Self::default();
-        let trusted = rules.trust(config);
-        rules.spare_from_masquerading(config, &trusted, &learned.unmasqueraded_members);
+        let trusted = rules.add_trusted(config);
+        rules.exempt_from_masquerading(config, &trusted, &learned.unmasqueraded_members);
         if config.is_node {
             rules.return_masked_replies(config);
-            rules.answer_clients_in(config, &learned.virtuals);
+            rules.route_replies_to_outside_clients(config, &learned.virtuals);
         }
         rules
     }
@@ -54,7 +54,7 @@ impl BorderRules {
     }
 
     /// Returns the matches for trusted packets. No outside machine may pose as a container.
-    fn trust(&mut self, config: &PlumbingConfig) -> Vec<String> {
+    fn add_trusted(&mut self, config: &PlumbingConfig) -> Vec<String> {
         let (border, tun) = (&config.border, &config.interface);
         if border.trusted_sources.is_empty() && border.trusted_interfaces.is_empty() {
             return Vec::new();
@@ -78,7 +78,7 @@ impl BorderRules {
     }
 
     /// Members are never spared: they would reply through the overlay, from an address that they do not own there.
-    fn spare_from_masquerading(&mut self, config: &PlumbingConfig, trusted: &[String], members: &[IpAddr]) {
+    fn exempt_from_masquerading(&mut self, config: &PlumbingConfig, trusted: &[String], members: &[IpAddr]) {
         if config.border.unmasqueraded.is_empty() {
             return;
         }
@@ -111,7 +111,7 @@ impl BorderRules {
     fn return_masked_replies(&mut self, config: &PlumbingConfig) {
         let mut notes = Vec::new();
         for (_, ip, kind, n) in FAMILIES {
-            self.sets += &format!("  set masked{n} {{ type {kind} . {kind} . inet_service; {MASKED} }}\n");
+            self.sets += &format!("  set masked{n} {{ type {kind} . {kind} . inet_service; {MASKED_SET_OPTIONS} }}\n");
             let ports = "meta l4proto { 6, 17, 132 }";
             notes.push(format!(
                 "  oifgroup {} ct status & snat == snat ct direction original {ip} saddr != @overlay{n} {ports} \
@@ -124,7 +124,7 @@ impl BorderRules {
     }
 
     /// Packets from the TUN are always for this host's prefixes, so a connection from such a range to another address came from outside.
-    fn answer_clients_in(&mut self, config: &PlumbingConfig, virtuals: &[Prefix]) {
+    fn route_replies_to_outside_clients(&mut self, config: &PlumbingConfig, virtuals: &[Prefix]) {
         prefix_set(&mut self.sets, "virtual", virtuals.iter().copied());
         let PacketMark { value, mask } = PacketMark::of_bit(config.mark_socket);
         let rules = FAMILIES.map(|(_, ip, _, n)| {

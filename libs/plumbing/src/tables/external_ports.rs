@@ -25,7 +25,7 @@ use overlay_wire::kubernetes::ServiceProtocol;
 
 use crate::PlumbingConfig;
 use crate::desired::{IpFamily, gateway_address, source_for};
-use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
+use crate::nft::{FROM_OTHER_ENGINES, dns_bridge_sets, line, list_of, prefix_set};
 
 #[doc(hidden)]
 pub use crate::former_names::tables_external_ports::*;
@@ -262,7 +262,7 @@ fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
         let keep = format!("snat {ip} to {ip} saddr");
         lines.extend([
             // Docker 28 drops packets for its containers from any interface but their bridge.
-            format!("  {outside} {FROM_OTHERS} snat {ip} to {gateway} fully-random"),
+            format!("  {outside} {FROM_OTHER_ENGINES} snat {ip} to {gateway} fully-random"),
             format!("  {outside} {ip} daddr @cluster_ips{n} {keep}"),
             format!("  {outside} {ip} daddr @own{n} meta mark & 0x{KUBE_PROXY_MARK:x} == 0 {keep}"),
             format!("  {translated} oifgroup {group} snat {ip} to {host}"),

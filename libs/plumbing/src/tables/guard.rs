@@ -15,7 +15,7 @@ use super::external_ports::ExternalPort;
 use super::transit::TransitNetworks;
 use crate::desired::{IpFamily, PacketMark, VethAttachment, gateway_address, service_addresses};
 use crate::flannel::FlannelRules;
-use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
+use crate::nft::{FROM_OTHER_ENGINES, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use crate::ports::table::NAMES_PORT;
 use crate::{LearnedRoutes, MasqueradeMode, PlumbingConfig, UnderlayTracking, other_bridges};
 
@@ -29,11 +29,11 @@ pub fn script(
     attachments: &[VethAttachment],
     dns_blocked: &BTreeSet<String>,
 ) -> String {
-    script_beside(config, learned, virtuals, attachments, dns_blocked, &TransitNetworks::default())
+    script_with_transit(config, learned, virtuals, attachments, dns_blocked, &TransitNetworks::default())
 }
 
 /// The same on a host with other networks.
-pub(crate) fn script_beside(
+pub(crate) fn script_with_transit(
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
     virtuals: &[Prefix],
@@ -56,11 +56,15 @@ pub(crate) fn script_beside(
     let bridges = other_bridges::OtherBridgeRules::new(config);
     let border = BorderRules::new(config, learned);
     text.push_str(&border.sets);
-    let kept: Vec<String> =
-        flannel.from_container.into_iter().chain(border.from_container).chain(to_own_proxy(config, learned)).collect();
+    let kept: Vec<String> = flannel
+        .from_container
+        .into_iter()
+        .chain(border.from_container)
+        .chain(own_proxy_rules(config, learned))
+        .collect();
     let from_outside = [flannel.raw, bridges.raw, border.raw].concat();
     raw_chains(&mut text, config, &yielded, &from_outside, &kept);
-    let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
+    let exceptions = [gateway_hairpin_rules(config, &learned.translated), flannel.forward, bridges.forward].concat();
     transit.write(&mut text, config);
     forward_chain(&mut text, config, attachments, &exceptions, transit);
     bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
@@ -89,7 +93,7 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
 }
 
 /// Keeps a container's packets in the host's stack if a public address leads them to this host's proxy, which then sees their source.
-fn to_own_proxy(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String> {
+fn own_proxy_rules(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String> {
     let mut rules = Vec::new();
     for ((protocol, external_port), target) in learned.external_ports.iter().flat_map(|ports| &ports.entrances) {
         if let ExternalPort::Address(at) = external_port
@@ -103,7 +107,7 @@ fn to_own_proxy(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String>
 }
 
 /// Answers to the host itself are tracked, because some of them were translated on their way out.
-fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
+fn tracked_reply_rules(config: &PlumbingConfig) -> Vec<String> {
     let gateway = IpFamily::ALL.into_iter().filter_map(|family| gateway_address(config, family));
     let own: Vec<IpAddr> =
         config.host_addresses.iter().copied().chain(service_addresses(config)).chain(gateway).collect();
@@ -120,7 +124,7 @@ fn foreign_dns_queries(config: &PlumbingConfig) -> Vec<String> {
     let query_rule = |own: &IpAddr| {
         let family = if own.is_ipv4() { "ip" } else { "ip6" };
         format!(
-            "  {FROM_OTHERS} {family} daddr {own} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} fib saddr . iif oif != 0 accept"
+            "  {FROM_OTHER_ENGINES} {family} daddr {own} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} fib saddr . iif oif != 0 accept"
         )
     };
     config.host_addresses.iter().map(query_rule).collect()
@@ -128,7 +132,7 @@ fn foreign_dns_queries(config: &PlumbingConfig) -> Vec<String> {
 
 /// Confines containers of internal networks to the overlay. In ranges that yield to a network of the host, services
 /// count as inside and the host's own addresses as outside.
-fn internal_only(yielded: &[Prefix]) -> Vec<String> {
+fn internal_network_rules(yielded: &[Prefix]) -> Vec<String> {
     let drop = "counter drop comment \"outside of an internal network\"";
     let mut rules = Vec::new();
     for (ipv4, family, overlay) in [(true, "ip", "@overlay4"), (false, "ip6", "@overlay6")] {
@@ -156,7 +160,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], ad
         ["ip daddr != @overlay4", "ip6 daddr != @overlay6"]
             .map(|to| format!("  {ours} {from_outside} {to} fib daddr type local notrack accept"))
     }));
-    for content in first.into_iter().chain(tracked_answers(config)) {
+    for content in first.into_iter().chain(tracked_reply_rules(config)) {
         line(text, 1, format_args!("{content}"));
     }
     let lines = [
@@ -195,7 +199,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], ad
         format!("  meta mark set meta mark & 0x{:x} | 0x{value:x} notrack accept", !mask),
         "}".to_owned(),
     ];
-    for content in first.into_iter().chain(internal_only(yielded)).chain(kept.iter().cloned()).chain(last) {
+    for content in first.into_iter().chain(internal_network_rules(yielded)).chain(kept.iter().cloned()).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     line(text, 1, format_args!("chain rawout {{"));
@@ -214,7 +218,7 @@ fn untracked(config: &PlumbingConfig, end: &str) -> impl Iterator<Item = String>
 }
 
 /// Lets a gateway send what it translates back into the TUN.
-fn returning(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
+fn gateway_hairpin_rules(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
     let tun = &config.interface;
     let rule =
         |range| format!("  iifname \"{tun}\" oifname \"{tun}\" ct original {} daddr {range} accept", family_of(range));

@@ -1,10 +1,11 @@
-//! The nft rules that keep connections from getting around the policy's rules about requests.
+//! The nft rules that keep connections from getting around the policy's rules about HTTP requests.
+//! A port that such a rule covers is called *guarded*.
 //!
 //! Two paths lead to a container without passing the daemon. The host's own packets are routed into the TUN instead, and those of a
 //! neighbour on a bridge are dropped.
 //!
 //! A connection cannot change its path. So one that the daemon has answered is marked in conntrack, and stays with the daemon
-//! whatever becomes of the rule. An older one stays direct under a rule on audit, and can only finish its response under any other.
+//! whatever becomes of the rule. An older one stays direct under a rule in audit mode, and otherwise can only finish its response.
 
 mod refused;
 
@@ -24,7 +25,7 @@ const IPV4_HEADER_BYTES: u8 = 20;
 
 /// The ports at which the host's own calls must pass the daemon. A rule about requests covers those calls, or it covers other
 /// clients and the policy refuses the host. A Kubernetes node always reaches its pods.
-pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<GuardedPorts> {
+pub(crate) fn ports_guarded_for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<GuardedPorts> {
     if policy.is_node() {
         return Vec::new();
     }

@@ -36,9 +36,9 @@ use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
 use crate::{PlumbingConfig, other_bridges};
 
 /// Allowed flows cached per family and direction, at about 100 bytes each. Others walk the rules.
-const REMEMBERED: u32 = 16_384;
+const MAX_CACHED_FLOWS: u32 = 16_384;
 /// The lifetime of a cached flow.
-const REMEMBERED_FOR: &str = "30s";
+const CACHED_FLOW_TIMEOUT: &str = "30s";
 
 /// How many rules of the policy share a chain.
 const RULES_PER_CHAIN: u32 = 16;
@@ -47,20 +47,20 @@ const RULES_PER_CHAIN: u32 = 16;
 const LOG_RATE: &str = "limit rate 10/second burst 20 packets";
 
 /// ICMP messages that report an error, by family. The kernel finds the flow they are about.
-const ERRORS: [&str; 2] = [
+const ICMP_ERRORS: [&str; 2] = [
     "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
 ];
 
 /// Addresses that never belong on the overlay, as in the packet path: unspecified, loopback, link-local (with metadata),
 /// multicast and reserved; for IPv6 also embedded IPv4, discard-only, a metadata service, and site-local.
-const NEVER: [(&str, &str); 2] = [
+const FORBIDDEN_RANGES: [(&str, &str); 2] = [
     ("ip", "{ 0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3 }"),
     ("ip6", "{ ::/80, 100::/64, fd00:ec2::254, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
 
 /// The same on a node, where add-ons listen at link-local addresses. This table sees only the node's own addresses.
-const NEVER_ON_NODE: [(&str, &str); 2] = [
+const FORBIDDEN_RANGES_ON_NODE: [(&str, &str); 2] = [
     ("ip", "{ 0.0.0.0/8, 127.0.0.0/8, 224.0.0.0/3 }"),
     ("ip6", "{ ::/80, 100::/64, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
@@ -68,13 +68,13 @@ const NEVER_ON_NODE: [(&str, &str); 2] = [
 /// The address that opened a flow.
 const SOURCE: CtAddress = CtAddress { tuple: "ct original ", field: "saddr" };
 /// A flow with the destination that its first packet had.
-const ASKED_FOR: FlowFields = FlowFields {
+const BEFORE_DNAT: FlowFields = FlowFields {
     source: SOURCE,
     address: CtAddress { tuple: "ct original ", field: "daddr" },
     port: "ct original proto-dst",
 };
 /// A flow with its destination after a translation.
-const DELIVERED_TO: FlowFields = FlowFields {
+const AFTER_DNAT: FlowFields = FlowFields {
     source: SOURCE,
     address: CtAddress { tuple: "ct reply ", field: "saddr" },
     port: "ct reply proto-src",
@@ -151,9 +151,9 @@ pub(crate) fn script_after(
     line(&mut text, 0, format_args!("delete table inet {name}"));
     line(&mut text, 0, format_args!("table inet {name} {{"));
     text.push_str(&sets.text);
-    line(&mut text, 1, format_args!("{}", asked_ports()));
+    line(&mut text, 1, format_args!("{}", query_port_set()));
     // A chain must be defined before any that jumps to it.
-    refusal(&mut text, if policy.is_node() { NEVER_ON_NODE } else { NEVER });
+    refusal(&mut text, if policy.is_node() { FORBIDDEN_RANGES_ON_NODE } else { FORBIDDEN_RANGES });
     let mut stamp = DefaultHasher::new();
     // Flows that pass a pod's ingress policy are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
@@ -163,7 +163,7 @@ pub(crate) fn script_after(
     }
     text.push_str(&chains);
     base_chains(&mut text, config, policy, to_api);
-    let guarded = guarded::for_host(config, policy);
+    let guarded = guarded::ports_guarded_for_host(config, policy);
     if !guarded.is_empty() || diverted == DiversionHistory::Earlier {
         guarded::host_chains(&mut text, config, &guarded);
     }
@@ -212,7 +212,7 @@ fn refusal(text: &mut String, never: [(&str, &str); 2]) {
 ///
 /// A saved ruleset must load again. `nft` up to 1.0.6 lists such a port as `0x35 [invalid type]`, which it cannot read, unless a rule asks for
 /// one protocol and the ports are in a set with a name.
-fn asked_ports() -> String {
+fn query_port_set() -> String {
     format!("set asked {{ type inet_service; elements = {{ {NAMES_PORT}, {SERVICES_PORT} }} }}")
 }
 
@@ -249,7 +249,7 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
         ]
     };
     let mut contents = vec!["chain from_container {".to_owned(), neighbours.to_owned()];
-    contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
+    contents.extend(ICMP_ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
     // A flow to a published port. If this host opened it, it was checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(to_api);
@@ -259,7 +259,7 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
     contents.extend(directions(HostDirection::ToHost, HostDirection::ToContainer));
     contents.extend(["chain to_container {".to_owned(), neighbours.to_owned()]);
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
-    contents.extend(ERRORS.iter().map(|errors| format!("  {errors} accept")));
+    contents.extend(ICMP_ERRORS.iter().map(|errors| format!("  {errors} accept")));
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
     // The hook still names the container's link, but these are on their way to the daemon, which judges them.
     contents.push(format!("  {} accept", guard::diverted_reply(config)));
@@ -289,8 +289,8 @@ fn verdict_cache(text: &mut String, host_direction: HostDirection, stamp: u64) {
             text,
             1,
             format_args!(
-                "set {set} {{ type {kind} . {kind} . inet_proto . inet_service . inet_service; size {REMEMBERED}; \
-                 flags dynamic,timeout; timeout {REMEMBERED_FOR}; }}"
+                "set {set} {{ type {kind} . {kind} . inet_proto . inet_service . inet_service; size {MAX_CACHED_FLOWS}; \
+                 flags dynamic,timeout; timeout {CACHED_FLOW_TIMEOUT}; }}"
             ),
         );
         for (direction, [from, to], [from_port, to_port]) in
@@ -318,7 +318,7 @@ fn policy_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy, ho
     let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
     let written: Vec<&HostRule> = written.iter().collect();
     let first = rule_chains(text, chain, &written, |text, rule| {
-        rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
+        rule_lines(text, sets, rule, &verdict(rule.action, chain), AFTER_DNAT);
     });
     line(text, 1, format_args!("chain {chain} {{"));
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
@@ -327,7 +327,7 @@ fn policy_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy, ho
         lines(text, &pod_policy::lookups(policy, KernelPath::ToNode));
     }
     for rule in openings {
-        rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
+        rule_lines(text, sets, rule, &verdict(rule.action, chain), AFTER_DNAT);
     }
     for (family, number) in [("ipv4", 1), ("ipv6", 58)] {
         let verdict = verdict(policy.default_action(host_direction, number), chain);
@@ -346,13 +346,17 @@ fn untracked_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy)
     let rules = policy.rules(host_direction);
     let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
     let mut write =
-        |text: &mut String, rule: &HostRule| rule_lines(text, sets, rule, &uncached(rule.action), UNTRACKED);
+        |text: &mut String, rule: &HostRule| rule_lines(text, sets, rule, &uncached_verdict(rule.action), UNTRACKED);
     let first = rule_chains(text, chain, &written.iter().collect::<Vec<_>>(), &mut write);
     line(text, 1, format_args!("chain {chain} {{"));
     text.push_str(&first);
     lines(text, &pod_policy::untracked_lookups(policy));
     openings.iter().for_each(|rule| write(text, rule));
-    line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.default_action(host_direction, 6))));
+    line(
+        text,
+        2,
+        format_args!("counter {} comment \"default\"", uncached_verdict(policy.default_action(host_direction, 6))),
+    );
     line(text, 1, format_args!("}}"));
 }
 
@@ -385,14 +389,14 @@ fn bridge_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfi
     let names_host = |rule: &&HostRule| may_be_host(config, &rule.to);
     let rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(names_host).collect();
     let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
-        rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR);
+        rule_lines(text, sets, rule, &uncached_verdict(rule.action), BEFORE_DNAT);
     });
     line(text, 1, format_args!("chain container_to_bridge {{"));
-    lines(text, &ERRORS.map(|errors| format!("  ct state related {errors} accept")));
+    lines(text, &ICMP_ERRORS.map(|errors| format!("  ct state related {errors} accept")));
     text.push_str(&first);
     let group = config.group;
     let mut contents = vec![
-        format!("  counter {} comment \"default\"", uncached(policy.default_action(HostDirection::ToHost, 6))),
+        format!("  counter {} comment \"default\"", uncached_verdict(policy.default_action(HostDirection::ToHost, 6))),
         "}".to_owned(),
         "chain other_bridges {".to_owned(),
         "  type filter hook forward priority filter; policy accept;".to_owned(),
@@ -407,7 +411,7 @@ fn bridge_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfi
 }
 
 /// The verdict for a packet whose flow is not cached.
-fn uncached(action: FilterAction) -> String {
+fn uncached_verdict(action: FilterAction) -> String {
     if action == FilterAction::Allow { "accept".to_owned() } else { verdict(action, "") }
 }
 
@@ -424,7 +428,7 @@ fn verdict(action: FilterAction, chain: &str) -> String {
 fn rule_lines(text: &mut String, sets: &mut NamedSets, rule: &HostRule, verdict: &str, destination: FlowFields) {
     let number = rule.number + 1;
     sets.rule = number;
-    let traffic = traffic(sets, rule, destination);
+    let protocol_match = protocol_match(sets, rule, destination);
     let label = match &rule.options.name {
         Some(name) => format!("rule {number} {name}"),
         None => format!("rule {number}"),
@@ -440,14 +444,14 @@ fn rule_lines(text: &mut String, sets: &mut NamedSets, rule: &HostRule, verdict:
         if let Some(kind) = kind {
             let action = rule.action.name();
             let log = format!("log prefix \"overlayd {kind}{label} {action}: \" level info");
-            line(text, 2, format_args!("{traffic}{ends}{once}{LOG_RATE} {log}"));
+            line(text, 2, format_args!("{protocol_match}{ends}{once}{LOG_RATE} {log}"));
         }
-        line(text, 2, format_args!("{traffic}{ends}counter {verdict} comment \"{label}\""));
+        line(text, 2, format_args!("{protocol_match}{ends}counter {verdict} comment \"{label}\""));
     }
 }
 
 /// The match for a rule's protocol and ports; ends with a space unless empty.
-fn traffic(sets: &mut NamedSets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
+fn protocol_match(sets: &mut NamedSets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
     let RuleProtocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
         [] => format!("meta l4proto {number} "),

@@ -1,4 +1,4 @@
-//! The guard's rules that keep the overlay from opening the host's other networks.
+//! The rules in the [guard](super::guard), our anti-spoofing nft table, that keep the overlay from opening the host's other networks.
 //!
 //! - Containers on other engines' bridges are reached from the overlay only at their published ports. The engines isolate their
 //!   networks from each other by the names of their own bridges, so their rules do not cover the TUN.
@@ -16,13 +16,13 @@ pub(crate) struct TransitNetworks {
     /// The bridges of LANs and virtual machines, which containers reach like any network outside.
     pub(crate) lans: BTreeSet<String>,
     /// The families that the host forwards for nobody else.
-    pub(crate) closed: Vec<IpFamily>,
+    pub(crate) overlay_only_families: Vec<IpFamily>,
     /// The interfaces whose IPv4 packets the host forwards all the same.
     pub(crate) routing: BTreeSet<String>,
     /// The names of the other programs' bridges.
     pub(crate) bridges: BTreeSet<String>,
     /// The hardware addresses of those bridges and their ports.
-    pub(crate) hardware: BTreeSet<[u8; 6]>,
+    pub(crate) hardware_addresses: BTreeSet<[u8; 6]>,
 }
 
 impl TransitNetworks {
@@ -31,7 +31,7 @@ impl TransitNetworks {
         let tun = &config.interface;
         let mut rules =
             vec![format!("iifname \"{tun}\" meta oifkind \"bridge\" oifgroup != {} jump to_bridge", config.group)];
-        for family in &self.closed {
+        for family in &self.overlay_only_families {
             let name = if *family == IpFamily::V4 { "ipv4 iifname != @routing" } else { "ipv6" };
             rules.push(format!("iifname != \"{tun}\" oifname != \"{tun}\" meta nfproto {name} jump transit"));
         }
@@ -53,14 +53,19 @@ impl TransitNetworks {
         }
         to_bridge.push("counter drop comment \"unpublished port of another engine\"".to_owned());
         chain(text, "to_bridge", &to_bridge);
-        if self.closed.is_empty() {
+        if self.overlay_only_families.is_empty() {
             return;
         }
 
         name_set(text, "routing", &self.routing);
         name_set(text, "bridges", &self.bridges);
-        let hardware = self.hardware.iter().map(|bytes| bytes.map(|byte| format!("{byte:02x}")).join(":"));
-        line(text, 1, format_args!("set hardware {{ type ether_addr;{} }}", list_of(&hardware.collect::<Vec<_>>())));
+        let hardware_addresses =
+            self.hardware_addresses.iter().map(|bytes| bytes.map(|byte| format!("{byte:02x}")).join(":"));
+        line(
+            text,
+            1,
+            format_args!("set hardware {{ type ether_addr;{} }}", list_of(&hardware_addresses.collect::<Vec<_>>())),
+        );
         // With br_netfilter, frames that only cross a bridge come here too. They are addressed to another machine.
         // A bridge that is new to these sets may be an engine's, which has turned forwarding on while no daemon was running.
         let transit = [

@@ -194,7 +194,9 @@ impl Node {
         let policy =
             HostPolicy::of_node(&rules.parse().unwrap(), &|_: &str| None, &config.own_prefixes, &Default::default());
         let policy = policy.with_pod_policy(&pod_policy, &own);
-        self.plumber.apply_host_policy(&policy.with_host_ports(&pod_policy, &self.plumber.openings())).unwrap();
+        self.plumber
+            .apply_host_policy(&policy.with_host_ports(&pod_policy, &self.plumber.published_port_table()))
+            .unwrap();
     }
 
     fn server(&self) -> UdpSocket {

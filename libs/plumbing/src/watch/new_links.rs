@@ -25,9 +25,9 @@ impl NewLinks {
     }
 
     /// Says whether a message reports only the creation of a container's link. `None` stands for lost messages.
-    pub(crate) fn explain(&mut self, message: Option<&RouteNetlinkMessage>) -> bool {
+    pub(crate) fn is_link_creation(&mut self, message: Option<&RouteNetlinkMessage>) -> bool {
         match message {
-            Some(RouteNetlinkMessage::NewLink(message)) => self.explain_link(message),
+            Some(RouteNetlinkMessage::NewLink(message)) => self.track_link(message),
             Some(RouteNetlinkMessage::DelLink(message)) => {
                 // The other end has moved into its container.
                 self.links.remove(&message.header.index).is_none() && is_peer(&parse_link(message))
@@ -45,7 +45,7 @@ impl NewLinks {
         }
     }
 
-    fn explain_link(&mut self, message: &LinkMessage) -> bool {
+    fn track_link(&mut self, message: &LinkMessage) -> bool {
         let link = parse_link(message);
         let is_expected = match self.links.remove(&link.index) {
             Some(was) => link == HostLink { up: was.up || link.up, carrier: link.carrier, ..was },
@@ -93,8 +93,8 @@ mod tests {
         let removed = RouteNetlinkMessage::DelAddress(address);
         for later in [link(7, 1, down, 1420), link(7, 0, up, 1300), link(8, 1, down, 1420), removed] {
             let mut new = NewLinks::new(42);
-            assert!(making.iter().all(|message| new.explain(Some(message))));
-            assert!(!new.explain(Some(&later)), "{later:?}");
+            assert!(making.iter().all(|message| new.is_link_creation(Some(message))));
+            assert!(!new.is_link_creation(Some(&later)), "{later:?}");
         }
     }
 }

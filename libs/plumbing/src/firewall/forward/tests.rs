@@ -111,7 +111,7 @@ fn accept_policy_is_no_problem() {
 #[test]
 fn interface_in_another_zone_is_moved_and_the_undo_moves_it_back() {
     let trusted = FIREWALLD.replace("filter_FWD_overlayd", "filter_FWD_trusted").replace("policy_overlayd-in", "x");
-    let pairs = firewalld(&tables(&trusted)[0], "overlay0");
+    let pairs = firewalld_commands(&tables(&trusted)[0], "overlay0");
     for (made, removed) in [
         ("--new-zone", "--delete-zone"),
         ("--new-policy", "--delete-policy"),

@@ -1,4 +1,4 @@
-//! The ports under rules about requests at which the policy refuses the host itself.
+//! Finds the guarded ports (those under rules about HTTP requests) at which the policy refuses the host itself.
 //!
 //! nftables would refuse those calls, but only until somebody flushes the ruleset. Routing them into the daemon outlasts that. Calls
 //! that the policy allows stay direct, because a connection breaks when its path changes.
@@ -64,7 +64,7 @@ impl TargetRange {
         let mut refused = Vec::new();
 
         for rule in rules {
-            for part in self.parts_under(rule) {
+            for part in self.parts_matching(rule) {
                 if rule.action == FilterAction::Allow {
                     allowed.push(part);
                 } else {
@@ -86,13 +86,13 @@ impl TargetRange {
     fn without(self, others: &[Self]) -> Vec<Self> {
         let mut parts = vec![self];
         for other in others {
-            parts = parts.into_iter().flat_map(|part| part.around(*other)).flatten().collect();
+            parts = parts.into_iter().flat_map(|part| part.ports_outside(*other)).flatten().collect();
         }
         parts
     }
 
     /// The ports below and above those that it shares with `other`.
-    fn around(self, other: Self) -> [Option<Self>; 2] {
+    fn ports_outside(self, other: Self) -> [Option<Self>; 2] {
         let Some(shared) = self.intersection(other) else { return [Some(self), None] };
         let below = shared.ports.first().checked_sub(1).and_then(|last| PortRange::new(self.ports.first(), last));
         let above = shared.ports.last().checked_add(1).and_then(|first| PortRange::new(first, self.ports.last()));
@@ -100,7 +100,7 @@ impl TargetRange {
     }
 
     /// The parts that a rule's destinations and ports match.
-    fn parts_under(self, rule: &HostRule) -> Vec<Self> {
+    fn parts_matching(self, rule: &HostRule) -> Vec<Self> {
         let prefixes = match &rule.to {
             AddressSet::Any => std::slice::from_ref(&self.to),
             AddressSet::Prefixes(prefixes) => prefixes,

@@ -12,8 +12,8 @@ use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::FilterAction;
 
 use super::{
-    ASKED_FOR, CtAddress, DELIVERED_TO, ERRORS, FlowFields, LOG_RATE, NamedSets, SOURCE, UNTRACKED, address_match,
-    ends, lines, traffic,
+    AFTER_DNAT, BEFORE_DNAT, CtAddress, FlowFields, ICMP_ERRORS, LOG_RATE, NamedSets, SOURCE, UNTRACKED, address_match,
+    ends, lines, protocol_match,
 };
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
@@ -51,17 +51,17 @@ impl CrossingLayout {
     fn of(crossing: KernelPath) -> Self {
         let inward = |name| Self {
             name,
-            pod: DELIVERED_TO.address,
+            pod: AFTER_DNAT.address,
             other: SOURCE,
-            destination: DELIVERED_TO,
+            destination: AFTER_DNAT,
             host_direction: HostDirection::ToContainer,
         };
         match crossing {
             KernelPath::ToNode => Self {
                 name: "to_node",
                 pod: SOURCE,
-                other: ASKED_FOR.address,
-                destination: ASKED_FOR,
+                other: BEFORE_DNAT.address,
+                destination: BEFORE_DNAT,
                 host_direction: HostDirection::ToHost,
             },
             KernelPath::FromOverlay => inward("from_overlay"),
@@ -167,7 +167,7 @@ fn translated_chains(sets: &mut NamedSets, policy: &HostPolicy, crossing: Kernel
         contents.push(format!("chain exempt_{name} {{"));
         for rule in rules.iter().take(last + 1) {
             let verdict = if rule.action == FilterAction::Allow { "accept" } else { "return" };
-            let traffic = traffic(sets, rule, destination);
+            let traffic = protocol_match(sets, rule, destination);
             contents.extend(ends(sets, rule, destination).iter().map(|ends| format!("  {traffic}{ends}{verdict}")));
         }
         contents.push("}".to_owned());
@@ -175,7 +175,7 @@ fn translated_chains(sets: &mut NamedSets, policy: &HostPolicy, crossing: Kernel
         exemptions.extend(matches(sets, &pods, pod).iter().map(|pods| format!("  {pods}jump exempt_{name}")));
     }
     contents.push(format!("chain translated_{name} {{"));
-    contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
+    contents.extend(ICMP_ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
     contents.extend(exemptions);
     contents.extend(lookups(policy, crossing));
     contents.push("}".to_owned());

@@ -10,7 +10,7 @@ use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, RuleProtocol};
 
 use super::translated::family;
-use super::{ASKED_FOR, DELIVERED_TO, NamedSets, pod_policy, rule_chains, rule_lines, uncached};
+use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, pod_policy, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
 use crate::desired::may_be_host;
 use crate::nft::{is_quotable, line};
@@ -22,11 +22,11 @@ const TO_API: &str = "container_to_api";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PublishedPortCallers {
     /// The bridges whose machines are not masked, so that the packet path judges them.
-    pub(crate) unmasked: BTreeSet<String>,
+    pub(crate) unmasked_bridges: BTreeSet<String>,
     /// The protocols and ports of services' public addresses.
     pub(crate) public: BTreeSet<(u8, SocketAddr)>,
     /// The protocols and targets of the published ports that lead into a network which this host announces.
-    pub(crate) behind: BTreeSet<(u8, SocketAddr)>,
+    pub(crate) to_announced_networks: BTreeSet<(u8, SocketAddr)>,
 }
 
 /// Writes the chains for published ports.
@@ -57,7 +57,7 @@ pub(super) fn published_chains(
         let called = format!("ct original {} daddr {} ct original proto-dst @{port}", family(at.ip()), at.ip());
         rules.push(format!("meta l4proto {protocol} {called} accept"));
     }
-    for (protocol, at) in &callers.behind {
+    for (protocol, at) in &callers.to_announced_networks {
         let target = format!("{} daddr {} th dport {}", family(at.ip()), at.ip(), at.port());
         rules.push(format!("meta l4proto {protocol} {target} goto far_senders"));
     }
@@ -68,7 +68,7 @@ pub(super) fn published_chains(
         rules.push(format!("{to_own} iifgroup {} goto near_senders", config.group));
         rules.extend(
             callers
-                .unmasked
+                .unmasked_bridges
                 .iter()
                 .filter(|name| is_quotable(name))
                 .map(|name| format!("{to_own} iifname \"{name}\" accept")),
@@ -91,8 +91,8 @@ fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig
     let kept: Vec<&SenderRule> = senders.rules.iter().filter(can_match).collect();
     let mut destinations = kept.iter().map(|it| it.destination);
     let first = rule_chains(text, chain, &kept.iter().map(|it| &it.rule).collect::<Vec<_>>(), |text, rule| {
-        let fields = if destinations.next() == Some(CallDestination::Called) { ASKED_FOR } else { DELIVERED_TO };
-        rule_lines(text, sets, rule, &uncached(rule.action), fields);
+        let fields = if destinations.next() == Some(CallDestination::Called) { BEFORE_DNAT } else { AFTER_DNAT };
+        rule_lines(text, sets, rule, &uncached_verdict(rule.action), fields);
     });
 
     line(text, 1, format_args!("chain {chain} {{"));
@@ -131,9 +131,9 @@ pub(super) fn api_chain(
         let verdict = if rule.action == FilterAction::Allow {
             pod_policy::query_verdict(policy).to_owned()
         } else {
-            uncached(rule.action)
+            uncached_verdict(rule.action)
         };
-        rule_lines(text, sets, rule, &verdict, ASKED_FOR);
+        rule_lines(text, sets, rule, &verdict, BEFORE_DNAT);
     });
     line(text, 1, format_args!("chain {TO_API} {{"));
     text.push_str(&first);

@@ -6,7 +6,7 @@ use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::FilterAction;
 
-use super::{ASKED_FOR, DELIVERED_TO, NamedSets, rule_chains, rule_lines, uncached};
+use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
 use crate::nft::line;
 
@@ -36,7 +36,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut NamedSets, policy: &Hos
     let may_match = |rule: &&HostRule| policy.public_ports().iter().any(|port| rule.to.contains(port.ip()));
     let rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(may_match).collect();
     let first = rule_chains(text, TO_PUBLIC, &rules, |text, rule| {
-        rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR)
+        rule_lines(text, sets, rule, &uncached_verdict(rule.action), BEFORE_DNAT)
     });
 
     line(text, 1, format_args!("chain {TO_PUBLIC} {{"));
@@ -44,7 +44,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut NamedSets, policy: &Hos
     for block in policy.confined() {
         line(text, 2, format_args!("ct original {} saddr {block} counter goto refuse", family(block.addr())));
     }
-    line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.public_action())));
+    line(text, 2, format_args!("counter {} comment \"default\"", uncached_verdict(policy.public_action())));
     line(text, 1, format_args!("}}"));
 }
 
@@ -55,7 +55,7 @@ pub(super) fn published_chains(text: &mut String, sets: &mut NamedSets, config: 
     let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != FilterAction::Allow) else { return };
     let rules: Vec<&HostRule> = rules[..=last_refusal].iter().collect();
     let first = rule_chains(text, TO_PUBLISHED, &rules, |text, rule| {
-        rule_lines(text, sets, &with_loopback(rule, config), &uncached(rule.action), DELIVERED_TO);
+        rule_lines(text, sets, &with_loopback(rule, config), &uncached_verdict(rule.action), AFTER_DNAT);
     });
     line(text, 1, format_args!("chain {TO_PUBLISHED} {{"));
     text.push_str(&first);
