@@ -67,6 +67,14 @@ pub(crate) mod root {
 impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
+    pub fn own_standing(&self) -> crate::gossip::CertificateStatus {
+        self.own_certificate_status()
+    }
+}
+
+impl crate::gossip::Gossip {
+    #[doc(hidden)]
+    #[must_use]
     pub fn wanted_streams(&self) -> &[crate::gossip::StreamTarget] {
         self.desired_streams()
     }

@@ -191,9 +191,9 @@ impl ElectionLoop {
             }
             self.announcer.handle_timeout(Instant::now());
             self.transmit();
-            if self.inherited.is_none() && (is_woken || !self.announcer.standings().eq(roles.iter().copied())) {
+            if self.inherited.is_none() && (is_woken || !self.announcer.statuses().eq(roles.iter().copied())) {
                 *shared.announced.lock() = self.announcer.tenures().collect();
-                roles = self.announcer.standings().collect();
+                roles = self.announcer.statuses().collect();
                 let next = self.outcomes();
                 outcomes.send_if_modified(|known| std::mem::replace(known, next) != *known);
             }
@@ -261,7 +261,7 @@ impl ElectionLoop {
 
     fn outcomes(&self) -> ElectionOutcomes {
         let mut outcomes = self.base_outcomes.clone();
-        for (address, role) in self.announcer.standings() {
+        for (address, role) in self.announcer.statuses() {
             if let Some(ElectionOutcome::OnLink(_, known)) = outcomes.get_mut(&address) {
                 *known = role;
             }

@@ -178,7 +178,7 @@ mod tests {
         let send = |session, namespace: &str| {
             let tables = serde_json::json!({ "policy": { "namespaces": { namespace: {} } } });
             let tables = serde_json::from_value(tables).unwrap();
-            state.receiver.lock().handle_last_piece(SyncPosition { session, number: 0 }, tables).unwrap();
+            state.receiver.lock().handle_last_chunk(SyncPosition { session, number: 0 }, tables).unwrap();
         };
         let active = || Vec::from_iter(state.policies.borrow().tables.as_ref().unwrap().namespaces.keys().cloned());
         send(1, "saved");

@@ -47,11 +47,11 @@ impl KubernetesRequests {
     pub(super) async fn handle(&self, request: KubernetesRequest) -> Result<Response, ApiError> {
         match request {
             KubernetesRequest::Piece { position, changes, is_last: false } => {
-                self.state.receiver.lock().handle_piece(position, self.checked(changes)).map_err(refused)?;
+                self.state.receiver.lock().handle_chunk(position, self.checked(changes)).map_err(refused)?;
                 Ok(done(false, Vec::new()))
             }
             KubernetesRequest::Piece { position, changes, is_last: true } => {
-                self.apply(|receiver| receiver.handle_last_piece(position, self.checked(changes))).await
+                self.apply(|receiver| receiver.handle_last_chunk(position, self.checked(changes))).await
             }
             KubernetesRequest::Difference { position, changes } => {
                 self.apply(|receiver| receiver.handle_difference(position, self.checked(changes))).await

@@ -19,7 +19,7 @@ use overlay_wire::dns_relay::{OPTION_CODE, RelayedLink};
 
 use crate::addresses::NameAddresses;
 use crate::service_names::{ServiceDnsData, SrvTarget};
-use crate::zone::{DnsZone, WireName, ZoneLookup, below};
+use crate::zone::{DnsZone, WireName, ZoneLookup, strip_domain};
 
 /// The largest response over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;
@@ -288,7 +288,7 @@ impl ResponseDraft<'_> {
         match found {
             // Only the server of a podman bridge knows these. A refusal makes the resolver try it next; a negative
             // answer from outside would not.
-            ZoneLookup::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
+            ZoneLookup::Elsewhere if strip_domain(labels, &["dns", "podman"]).is_some() => {
                 self.is_authoritative = false;
                 self.write_error(OptRcode::REFUSED)
             }
@@ -343,7 +343,7 @@ impl ResponseDraft<'_> {
 
     /// Writes the response for a service's name.
     fn write_service(&self, asked: &ZoneQuestion<'_>, service: &ServiceDnsData) -> QueryOutcome {
-        let ttl = if service.is_moving { VOLATILE_TTL } else { STABLE_TTL };
+        let ttl = if service.is_volatile { VOLATILE_TTL } else { STABLE_TTL };
         let addresses = &service.addresses;
         match asked.record_type {
             Rtype::A | Rtype::AAAA if addresses.has(asked.record_type) => self.write_addresses(asked, ttl, addresses),

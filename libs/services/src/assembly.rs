@@ -1,7 +1,7 @@
 //! How the services of all hosts become one catalogue.
 //!
 //! [`Catalogue`] merges what the hosts publish. This module decides what goes into the merge: which hosts count as present, which
-//! definitions count yet, and which addresses are in their cooldown.
+//! definitions count yet, and which virtual addresses are in their cooldown, during which no other service may get them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -74,10 +74,10 @@ pub struct CatalogueAssembler {
     guard: IsolationGuard,
     cooldown: VipCooldown,
     /// When to check again on definitions that are dated in the future.
-    early_deadline: Option<Instant>,
+    future_dated_deadline: Option<Instant>,
 }
 
-/// The state of an [`CatalogueAssembler`], with times that count from the moment of saving.
+/// The state of a [`CatalogueAssembler`], with times that count from the moment of saving.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedAssembler {
     guard: SavedIsolationGuard,
@@ -97,7 +97,7 @@ impl CatalogueAssembler {
         Self {
             guard: IsolationGuard::load(saved.guard, now),
             cooldown: VipCooldown::load(saved.cooldown, now),
-            early_deadline: None,
+            future_dated_deadline: None,
         }
     }
 
@@ -112,7 +112,7 @@ impl CatalogueAssembler {
         let present: BTreeSet<String> = reachable().map(|host| host.name.to_string()).collect();
         members.iter().filter(|member| member.has_left).for_each(|member| self.guard.handle_left(&member.host.name));
         let doubted = self.guard.handle_present(present.clone(), now);
-        self.early_deadline = None;
+        self.future_dated_deadline = None;
         let mut reports = vec![own.into_report(HostPresence::Here)];
         for MemberServices { mut host, .. } in members {
             let presence = match &*host.name {
@@ -120,26 +120,30 @@ impl CatalogueAssembler {
                 name if doubted.contains(name) => HostPresence::Doubted,
                 _ => HostPresence::Gone,
             };
-            self.remove_early(&mut host.definitions, unix_ms, now);
+            self.remove_future_dated(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
         }
-        Catalogue::following(&reports, stored, ranges, previous, &mut self.cooldown, now)
+        Catalogue::from_previous(&reports, stored, ranges, previous, &mut self.cooldown, now)
     }
 
     /// When the same input may give another catalogue.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.early_deadline, self.guard.poll_timeout(), self.cooldown.poll_timeout()].into_iter().flatten().min()
+        [self.future_dated_deadline, self.guard.poll_timeout(), self.cooldown.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Removes definitions dated in the future. One from a fast clock would otherwise override all others for too long.
-    fn remove_early(&mut self, definitions: &mut BTreeMap<String, TimedDefinition>, unix_ms: u64, now: Instant) {
-        definitions.retain(|_, said| {
-            let wait = takes_effect_in(said.at_ms, unix_ms);
+    fn remove_future_dated(&mut self, definitions: &mut BTreeMap<String, TimedDefinition>, unix_ms: u64, now: Instant) {
+        definitions.retain(|_, timed| {
+            let wait = takes_effect_in(timed.at_ms, unix_ms);
             if !wait.is_zero() {
                 // This host's clock may be the wrong one, and may be corrected in the meantime.
                 let deadline = now + wait.min(MAX_SKEW.duration());
-                self.early_deadline = Some(self.early_deadline.map_or(deadline, |other| other.min(deadline)));
+                self.future_dated_deadline =
+                    Some(self.future_dated_deadline.map_or(deadline, |other| other.min(deadline)));
             }
             wait.is_zero()
         });
@@ -169,8 +173,8 @@ mod tests {
     }
 
     fn defining(name: &str, at_ms: u64) -> HostServices {
-        let said = TimedDefinition { at_ms, definition: Some(ServiceDefinition::default()) };
-        HostServices { definitions: BTreeMap::from([("web".to_owned(), said)]), ..host(name) }
+        let timed = TimedDefinition { at_ms, definition: Some(ServiceDefinition::default()) };
+        HostServices { definitions: BTreeMap::from([("web".to_owned(), timed)]), ..host(name) }
     }
 
     fn up(host: HostServices) -> MemberServices {

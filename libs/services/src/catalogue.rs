@@ -95,7 +95,7 @@ impl ServiceMember {
     /// Whether it may get new connections.
     #[must_use]
     pub fn is_usable(&self) -> bool {
-        self.health() != Health::Critical && self.is_offered()
+        self.health() != Health::Critical && self.is_in_service()
     }
 
     /// The reason why it is unhealthy, if its host has published one.
@@ -106,7 +106,7 @@ impl ServiceMember {
     }
 
     /// Whether it has not been taken out of service, regardless of its health.
-    pub(crate) fn is_offered(&self) -> bool {
+    pub(crate) fn is_in_service(&self) -> bool {
         !self.instance.draining && self.instance.weight > 0
     }
 }
@@ -155,11 +155,11 @@ impl CatalogueService {
     /// Instances that may get new connections. If too few are healthy, this is every instance that a host still answers
     /// for, except those taken out of service.
     pub fn usable(&self) -> impl Iterator<Item = &ServiceMember> {
-        let offered = self.members.iter().filter(|member| member.is_offered());
-        let healthy = offered.clone().filter(|member| member.is_usable()).count();
+        let in_service = self.members.iter().filter(|member| member.is_in_service());
+        let healthy = in_service.clone().filter(|member| member.is_usable()).count();
         let threshold = usize::from(self.definition.panic_threshold);
-        let panics = healthy * 100 < offered.clone().count() * threshold;
-        offered.filter(move |member| member.is_usable() || panics && member.presence != HostPresence::Gone)
+        let panics = healthy * 100 < in_service.clone().count() * threshold;
+        in_service.filter(move |member| member.is_usable() || panics && member.presence != HostPresence::Gone)
     }
 }
 
@@ -191,7 +191,7 @@ impl Catalogue {
     /// The same with the stored definitions. `before` was active until `now`, so the addresses of removed services enter their
     /// cooldown.
     #[must_use]
-    pub(crate) fn following(
+    pub(crate) fn from_previous(
         reports: &[HostPublication],
         stored: BTreeMap<String, StoredService>,
         ranges: &[Prefix],
@@ -216,10 +216,10 @@ impl Catalogue {
         for report in reports {
             let HostPublication { name, id, addresses, presence, place, .. } = report.clone();
             let node = CatalogueNode { name, id, addresses, presence, place };
-            nodes.insert(Arc::clone(&report.name), shared(before.nodes.get(&report.name), node));
-            for said in &report.instances {
-                let (node, instance) = (Arc::clone(&report.name), said.clone());
-                members.entry(&said.service).or_default().push(ServiceMember {
+            nodes.insert(Arc::clone(&report.name), reuse_if_equal(before.nodes.get(&report.name), node));
+            for published in &report.instances {
+                let (node, instance) = (Arc::clone(&report.name), published.clone());
+                members.entry(&published.service).or_default().push(ServiceMember {
                     node,
                     instance,
                     presence: report.presence,
@@ -243,7 +243,7 @@ impl Catalogue {
         let cooldown = cooldown(&services);
         vip::assign(&mut services, ranges, &cooldown);
         let services = services.into_iter().map(|(name, service)| {
-            let service = shared(before.services.get(&name), service);
+            let service = reuse_if_equal(before.services.get(&name), service);
             (name, service)
         });
         Self { nodes, services: services.collect(), removed, ..Self::default() }
@@ -266,7 +266,7 @@ impl Catalogue {
 }
 
 /// Reuses the old value if the new one is equal, so that callers can compare pointers.
-fn shared<T: PartialEq>(before: Option<&Arc<T>>, now: T) -> Arc<T> {
+fn reuse_if_equal<T: PartialEq>(before: Option<&Arc<T>>, now: T) -> Arc<T> {
     before.filter(|before| ***before == now).map_or_else(|| Arc::new(now), Arc::clone)
 }
 

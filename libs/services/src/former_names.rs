@@ -62,3 +62,32 @@ pub(crate) mod root {
         SrvTarget as Target, WatchScope as Part, ZoneLookup as Found, legacy_store as book, query_key as essence,
     };
 }
+
+impl crate::edge::EdgeAnnouncer {
+    #[doc(hidden)]
+    pub fn standings(&self) -> impl Iterator<Item = (std::net::IpAddr, crate::edge::AnnouncerStatus)> {
+        self.statuses()
+    }
+}
+
+impl crate::kubernetes::TableReceiver {
+    #[doc(hidden)]
+    pub fn handle_piece(
+        &mut self,
+        position: overlay_wire::kubernetes::SyncPosition,
+        changes: overlay_wire::kubernetes::TableChanges,
+    ) -> Result<(), crate::kubernetes::ReceiveError> {
+        self.handle_chunk(position, changes)
+    }
+}
+
+impl crate::kubernetes::TableReceiver {
+    #[doc(hidden)]
+    pub fn handle_last_piece(
+        &mut self,
+        position: overlay_wire::kubernetes::SyncPosition,
+        changes: overlay_wire::kubernetes::TableChanges,
+    ) -> Result<(), crate::kubernetes::ReceiveError> {
+        self.handle_last_chunk(position, changes)
+    }
+}

@@ -1,5 +1,5 @@
 //! The guard against this host's own isolation: when most others vanish at once, it is more likely that this host is cut off,
-//! and emptying every service would make it worse.
+//! and emptying every service would make it worse. Such peers are *in doubt*: their instances stay in use for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Remembers which peers were reachable.
 #[derive(Debug, Default)]
 pub(crate) struct IsolationGuard {
-    here: BTreeSet<String>,
+    reachable: BTreeSet<String>,
     /// Peers that vanished recently, and when.
-    lost: Vec<(String, Instant)>,
+    vanished: Vec<(String, Instant)>,
     /// Peers in doubt, and until when.
     doubted: BTreeMap<String, Instant>,
 }
@@ -26,38 +26,38 @@ pub(crate) type SavedIsolationGuard = [Vec<(String, Duration)>; 2];
 
 impl IsolationGuard {
     pub(crate) fn save(&self, now: Instant) -> SavedIsolationGuard {
-        let lost = self.lost.iter().map(|(name, at)| (name.clone(), now.saturating_duration_since(*at)));
+        let vanished = self.vanished.iter().map(|(name, at)| (name.clone(), now.saturating_duration_since(*at)));
         let doubted = self.doubted.iter().map(|(name, until)| (name.clone(), until.saturating_duration_since(now)));
-        [lost.collect(), doubted.collect()]
+        [vanished.collect(), doubted.collect()]
     }
 
-    pub(crate) fn load([lost, doubted]: SavedIsolationGuard, now: Instant) -> Self {
-        let lost = lost.into_iter().filter_map(|(name, age)| Some((name, now.checked_sub(age)?))).collect();
+    pub(crate) fn load([vanished, doubted]: SavedIsolationGuard, now: Instant) -> Self {
+        let vanished = vanished.into_iter().filter_map(|(name, age)| Some((name, now.checked_sub(age)?))).collect();
         let doubted = doubted.into_iter().map(|(name, left)| (name, now + left.min(DOUBT_TIMEOUT))).collect();
-        Self { here: BTreeSet::new(), lost, doubted }
+        Self { reachable: BTreeSet::new(), vanished, doubted }
     }
 
     /// Given the peers that answer now, returns those of the rest that are in doubt rather than gone.
-    pub(crate) fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
-        self.lost.retain(|(name, at)| !here.contains(name) && now.saturating_duration_since(*at) < WINDOW);
-        self.doubted.retain(|name, until| !here.contains(name) && *until > now);
-        self.lost.extend(self.here.difference(&here).map(|name| (name.clone(), now)));
+    pub(crate) fn handle_present(&mut self, reachable: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
+        self.vanished.retain(|(name, at)| !reachable.contains(name) && now.saturating_duration_since(*at) < WINDOW);
+        self.doubted.retain(|name, until| !reachable.contains(name) && *until > now);
+        self.vanished.extend(self.reachable.difference(&reachable).map(|name| (name.clone(), now)));
         // Peers already in doubt count too: when a network falls apart, the last peers vanish for the same reason.
-        let missing = self.lost.iter().map(|(name, _)| name).chain(self.doubted.keys());
+        let missing = self.vanished.iter().map(|(name, _)| name).chain(self.doubted.keys());
         let missing = missing.collect::<BTreeSet<_>>().len();
-        if missing + here.len() >= MIN_PEERS && missing > here.len() {
-            for (name, _) in &self.lost {
+        if missing + reachable.len() >= MIN_PEERS && missing > reachable.len() {
+            for (name, _) in &self.vanished {
                 self.doubted.entry(name.clone()).or_insert(now + DOUBT_TIMEOUT);
             }
         }
-        self.here = here;
+        self.reachable = reachable;
         self.doubted.keys().cloned().collect()
     }
 
     /// Records that a peer announced it is leaving, so it does not count as vanished.
     pub(crate) fn handle_left(&mut self, name: &str) {
-        self.here.remove(name);
-        self.lost.retain(|(lost, _)| lost != name);
+        self.reachable.remove(name);
+        self.vanished.retain(|(vanished, _)| vanished != name);
         self.doubted.remove(name);
     }
 

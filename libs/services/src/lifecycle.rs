@@ -82,7 +82,7 @@ fn phase_of_unusable(service: &CatalogueService, member: &ServiceMember, catalog
 
     if has_expired || !keeps_flows(service, member, PortProtocol::Tcp) {
         InstancePhase::Ended
-    } else if member.is_offered() && member.instance.health != Health::Critical {
+    } else if member.is_in_service() && member.instance.health != Health::Critical {
         InstancePhase::Away
     } else {
         InstancePhase::Finishing

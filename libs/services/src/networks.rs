@@ -39,14 +39,14 @@ impl ClientNetworks {
     }
 
     /// The networks of the container or device that has this address.
-    pub(crate) fn of_client<'a>(&'a self, address: &'a IpAddr) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn networks_of_client<'a>(&'a self, address: &'a IpAddr) -> impl Iterator<Item = &'a str> {
         let of_device = self.devices.get(address);
         let links = if of_device.is_some() { &[] } else { self.links_of(address) };
-        of_device.into_iter().flatten().map(String::as_str).chain(links.iter().map(|link| self.of(*link)))
+        of_device.into_iter().flatten().map(String::as_str).chain(links.iter().map(|link| self.network_of(*link)))
     }
 
     /// The network that an address inside the overlay belongs to.
-    pub(crate) fn of(&self, address: IpAddr) -> &str {
+    pub(crate) fn network_of(&self, address: IpAddr) -> &str {
         let before = self.blocks.range(..=address).next_back();
         before.filter(|(_, (block, _))| block.contains(address)).map_or(DEFAULT_NETWORK, |(_, (_, name))| name)
     }
@@ -57,8 +57,9 @@ impl ClientNetworks {
     }
 
     /// The addresses that share a network with the container that sent the query; `None` if there are none.
-    pub(crate) fn near(&self, client: IpAddr, addresses: &NameAddresses) -> Option<NameAddresses> {
-        let own: BTreeSet<&str> = self.of_client(&client).collect();
-        Some(addresses.only(|ip| own.contains(self.of(ip)))).filter(|near| !near.is_empty())
+    pub(crate) fn in_client_networks(&self, client: IpAddr, addresses: &NameAddresses) -> Option<NameAddresses> {
+        let own: BTreeSet<&str> = self.networks_of_client(&client).collect();
+        Some(addresses.only(|ip| own.contains(self.network_of(ip))))
+            .filter(|in_client_networks| !in_client_networks.is_empty())
     }
 }

@@ -1,4 +1,4 @@
-//! The sender of a registration, and the address that it means.
+//! Works out which address the *registrant*, the sender of a service registration, means.
 //!
 //! Clients of Consul and Eureka describe themselves by whatever they find: a host name, a loopback address, or nothing. Others
 //! cannot use these, so they stand for the registrant's own address on the overlay. Any other address is returned as it is;
@@ -75,7 +75,7 @@ impl Registrant<'_> {
     /// As [`Self::address`], and when there is no port.
     pub(crate) fn socket(self, written: &str, instance: &str) -> Result<SocketAddr, String> {
         let parts = written.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = parts.ok_or_else(|| format!("`{}` is not a host with a port", shown(written)))?;
+        let (host, port) = parts.ok_or_else(|| format!("`{}` is not a host with a port", quote_input(written)))?;
         let host = if host.is_empty() { "localhost" } else { host };
         let address = match (self.substitute_address(host, instance), literal(host)?, self) {
             (Some(address), ..) | (None, Some(address), _) => address,
@@ -104,7 +104,7 @@ impl Registrant<'_> {
             }
             Self::Host(machine) => {
                 let is_unknown = || machine.resolve(host).map_or(is_own(machine, host), |found| found.is_empty());
-                (literal.is_none() && is_like_own(machine, host) && is_unknown())
+                (literal.is_none() && shares_first_label(machine, host) && is_unknown())
                     .then(|| self.address("").ok())
                     .flatten()
             }
@@ -146,7 +146,7 @@ fn literal(text: &str) -> Result<Option<IpAddr>, String> {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         // A mistyped address is not a name. One label of digits can be the id of a container.
         && (text.bytes().any(|byte| byte.is_ascii_alphabetic()) || !text.contains('.'));
-    if is_name { Ok(None) } else { Err(format!("`{}` is neither an IP address nor a host name", shown(text))) }
+    if is_name { Ok(None) } else { Err(format!("`{}` is neither an IP address nor a host name", quote_input(text))) }
 }
 
 /// Resolves a name, preferring this host's addresses. `None` if it names this host but resolves to none of them.
@@ -156,10 +156,9 @@ fn look_up(machine: &dyn LocalMachine, name: &str) -> Result<Option<IpAddr>, Str
     }
     let is_own = is_own(machine, name);
     // Without an answer, a name that only begins like this host's may well be another machine's.
-    let mut found = machine
-        .resolve(name)
-        .or(is_own.then(Vec::new))
-        .ok_or_else(|| format!("the look-up of `{}` timed out: try again, or write an IP address", shown(name)))?;
+    let mut found = machine.resolve(name).or(is_own.then(Vec::new)).ok_or_else(|| {
+        format!("the look-up of `{}` timed out: try again, or write an IP address", quote_input(name))
+    })?;
     found.sort_by_key(|address| (is_private_to_sender(*address), address.is_ipv6()));
     if let Some(own) = found.iter().find(|address| machine.has(**address)) {
         return Ok(Some(*own));
@@ -167,8 +166,11 @@ fn look_up(machine: &dyn LocalMachine, name: &str) -> Result<Option<IpAddr>, Str
     // In a cloud the host's name may lead to a public address that is on none of its interfaces.
     match found.first() {
         Some(address) if !is_own => Ok(Some(*address)),
-        _ if is_like_own(machine, name) => Ok(None),
-        _ => Err(format!("this host finds no address for `{}`: correct the name, or write an IP address", shown(name))),
+        _ if shares_first_label(machine, name) => Ok(None),
+        _ => Err(format!(
+            "this host finds no address for `{}`: correct the name, or write an IP address",
+            quote_input(name)
+        )),
     }
 }
 
@@ -178,13 +180,13 @@ fn is_own(machine: &dyn LocalMachine, name: &str) -> bool {
 }
 
 /// Whether a name begins with the same label as one of the host's.
-fn is_like_own(machine: &dyn LocalMachine, name: &str) -> bool {
+fn shares_first_label(machine: &dyn LocalMachine, name: &str) -> bool {
     let first = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
     machine.names().iter().any(|own| first(own) == first(name))
 }
 
 /// Outside input as an error message quotes it.
-pub(crate) fn shown(text: &str) -> String {
+pub(crate) fn quote_input(text: &str) -> String {
     text.chars().take(64).flat_map(char::escape_debug).collect()
 }
 

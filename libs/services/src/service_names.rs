@@ -1,4 +1,4 @@
-//! Names of services and of their instances.
+//! Looks up the DNS names of services and of their instances.
 //!
 //! | below `svc.DOMAIN` | what |
 //! | --- | --- |
@@ -37,7 +37,7 @@ pub struct ServiceDnsData {
     pub(crate) addresses: NameAddresses,
     pub(crate) targets: Vec<SrvTarget>,
     /// Whether the addresses are those of instances, which come and go.
-    pub(crate) is_moving: bool,
+    pub(crate) is_volatile: bool,
 }
 
 /// The result of looking up a name.
@@ -70,11 +70,11 @@ struct InstanceFilter<'a> {
     port: Option<&'a str>,
     protocol: Option<PortProtocol>,
     /// The port that SRV records give for an instance that has none; `None` leaves such instances out.
-    no_port: Option<u16>,
+    fallback_port: Option<u16>,
 }
 
 /// Whether the labels before `consul` name this datacenter, in the short form or in pairs of value and kind.
-fn is_here(labels: &[&str], datacenter: &str) -> bool {
+fn names_this_datacenter(labels: &[&str], datacenter: &str) -> bool {
     let fits = |pair: &[&str]| pair == [datacenter, "dc"] || matches!(pair, ["default", "ns" | "ap"]);
     labels == [datacenter] || labels.chunks(2).all(fits)
 }
@@ -89,21 +89,21 @@ fn protocol(label: &str) -> Option<PortProtocol> {
 }
 
 /// The labels as lower-case text; `None` if one is not valid text.
-fn texts(labels: &[&[u8]]) -> Option<Vec<String>> {
+fn lower_case_labels(labels: &[&[u8]]) -> Option<Vec<String>> {
     labels.iter().map(|label| std::str::from_utf8(label).ok().map(str::to_ascii_lowercase)).collect()
 }
 
 impl ServiceNames {
     /// A name below `svc`.
     pub(crate) fn under_svc(&self, labels: &[&[u8]]) -> ServiceLookup {
-        let Some(labels) = texts(labels) else { return ServiceLookup::Nothing };
+        let Some(labels) = lower_case_labels(labels) else { return ServiceLookup::Nothing };
         let all = InstanceFilter::default();
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => ServiceLookup::Empty,
             [name] if protocol(name).is_some() => ServiceLookup::Empty,
-            [name] => {
-                self.service(name).map_or(ServiceLookup::Nothing, |service| ServiceLookup::Service(self.whole(service)))
-            }
+            [name] => self
+                .service(name)
+                .map_or(ServiceLookup::Nothing, |service| ServiceLookup::Service(self.service_data(service))),
             [first, second] => match (first.strip_prefix('_'), protocol(second), protocol(first)) {
                 (Some(name), protocol @ Some(_), _) => self.instances(name, &InstanceFilter { protocol, ..all }),
                 // Names of ports are below.
@@ -120,7 +120,7 @@ impl ServiceNames {
 
     /// A name below `ep`.
     pub(crate) fn under_ep(&self, labels: &[&[u8]]) -> ServiceLookup {
-        let Some(labels) = texts(labels) else { return ServiceLookup::Nothing };
+        let Some(labels) = lower_case_labels(labels) else { return ServiceLookup::Nothing };
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => ServiceLookup::Empty,
             [name] => self.instances(name, &InstanceFilter::default()),
@@ -132,17 +132,17 @@ impl ServiceNames {
     /// A name below `consul`; `None` if we do not answer for such names.
     pub(crate) fn under_consul(&self, labels: &[&[u8]]) -> Option<ServiceLookup> {
         let datacenter = self.datacenter.as_ref()?;
-        let Some(labels) = texts(labels) else { return Some(ServiceLookup::Nothing) };
+        let Some(labels) = lower_case_labels(labels) else { return Some(ServiceLookup::Nothing) };
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         // The last label that gives the kind of lookup; an RFC 2782 name gives it by its underscore.
         let is_kind = |label: &&str| ["service", "virtual", "node", "addr"].contains(label) || label.starts_with('_');
         let (asked, place) = labels.split_at(labels.iter().rposition(is_kind).map_or(0, |at| at + 1));
-        if !is_here(place, datacenter) {
-            let is_above =
-                asked.is_empty() && matches!(place, ["dc" | "ns" | "ap", rest @ ..] if is_here(rest, datacenter));
+        if !names_this_datacenter(place, datacenter) {
+            let is_above = asked.is_empty()
+                && matches!(place, ["dc" | "ns" | "ap", rest @ ..] if names_this_datacenter(rest, datacenter));
             return Some(if is_above { ServiceLookup::Empty } else { ServiceLookup::Nothing });
         }
-        let all = InstanceFilter { no_port: Some(0), ..InstanceFilter::default() };
+        let all = InstanceFilter { fallback_port: Some(0), ..InstanceFilter::default() };
         let found = match asked {
             [] | ["service" | "virtual" | "node" | "addr"] => ServiceLookup::Empty,
             [tag] | [tag, "service"] if tag.starts_with('_') => ServiceLookup::Empty,
@@ -155,7 +155,7 @@ impl ServiceNames {
             [tag @ .., name, "service"] => self.tagged(name, tag, all),
             [name, "virtual"] => match self.service(name).filter(|service| !service.vips.is_empty()) {
                 Some(service) => ServiceLookup::Service(ServiceDnsData {
-                    addresses: own_addresses(service),
+                    addresses: virtual_addresses(service),
                     ..ServiceDnsData::default()
                 }),
                 None => ServiceLookup::Nothing,
@@ -165,18 +165,19 @@ impl ServiceNames {
             _ => ServiceLookup::Nothing,
         };
         // Consul answers that a name does not exist if it has no passing instances.
-        let is_bare = matches!(&found, ServiceLookup::Service(record) if record.is_moving && record.targets.is_empty());
-        Some(if is_bare { ServiceLookup::Nothing } else { found })
+        let has_no_instances =
+            matches!(&found, ServiceLookup::Service(record) if record.is_volatile && record.targets.is_empty());
+        Some(if has_no_instances { ServiceLookup::Nothing } else { found })
     }
 
     fn service(&self, name: &str) -> Option<&Arc<CatalogueService>> {
         self.catalogue.services.get(name)
     }
 
-    fn whole(&self, service: &CatalogueService) -> ServiceDnsData {
+    fn service_data(&self, service: &CatalogueService) -> ServiceDnsData {
         let mut record = self.record(service, &InstanceFilter::default());
         if !service.vips.is_empty() {
-            (record.addresses, record.is_moving) = (own_addresses(service), false);
+            (record.addresses, record.is_volatile) = (virtual_addresses(service), false);
         }
         record
     }
@@ -226,22 +227,22 @@ impl ServiceNames {
             Some(SrvTarget {
                 priority: 1,
                 weight: instance.weight.saturating_mul(256).max(1),
-                port: port.or(filter.no_port)?,
+                port: port.or(filter.fallback_port)?,
                 address: instance.address,
             })
         };
         let has_port = port.is_some() || filter.port.is_none() && filter.protocol != Some(PortProtocol::Udp);
         let targets = if has_port { found.iter().filter_map(target).collect() } else { Vec::new() };
-        ServiceDnsData { addresses: NameAddresses::of(&addresses), targets, is_moving: true }
+        ServiceDnsData { addresses: NameAddresses::of(&addresses), targets, is_volatile: true }
     }
 }
 
 /// The usable addresses of a service: those of a family in which it has instances, healthy or not. A service without
 /// instances has all of its addresses.
-fn own_addresses(service: &CatalogueService) -> NameAddresses {
+fn virtual_addresses(service: &CatalogueService) -> NameAddresses {
     let has = |ipv4: bool| service.members.iter().any(|member| member.instance.address.is_ipv4() == ipv4);
-    let leading = service.vips.iter().copied().filter(|vip| service.members.is_empty() || has(vip.is_ipv4()));
-    NameAddresses::of(&leading.collect::<Vec<_>>())
+    let usable = service.vips.iter().copied().filter(|vip| service.members.is_empty() || has(vip.is_ipv4()));
+    NameAddresses::of(&usable.collect::<Vec<_>>())
 }
 
 fn has_tag(instance: &Instance, tag: &str) -> bool {
@@ -281,7 +282,7 @@ mod tests {
     fn shown(lookup: &ServiceLookup) -> String {
         match lookup {
             ServiceLookup::Service(record) => {
-                let kind = if record.is_moving { "instances" } else { "address" };
+                let kind = if record.is_volatile { "instances" } else { "address" };
                 format!(
                     "{kind} {}+{} srv {}",
                     record.addresses.v4.len(),

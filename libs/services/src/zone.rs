@@ -71,7 +71,7 @@ pub struct DnsZone {
     /// The names that each host has published, by its name in lower case.
     by_host: BTreeMap<String, ContainerNames>,
     /// Addresses inside the overlay whose short names are those of the host.
-    outsiders: Vec<IpAddr>,
+    without_short_names: Vec<IpAddr>,
     sites: BTreeMap<DnsLabel, NameAddresses>,
     /// The sites that have other addresses in the overlay than outside, by full name.
     private_sites: BTreeMap<Vec<u8>, HiddenSite>,
@@ -80,7 +80,7 @@ pub struct DnsZone {
     names: BTreeMap<IpAddr, PtrOwner>,
     prefixes: Vec<(Prefix, WireName)>,
     /// Addresses of instances outside the overlay.
-    outside: BTreeSet<IpAddr>,
+    outside_instances: BTreeSet<IpAddr>,
     services: ServiceNames,
 }
 
@@ -102,7 +102,7 @@ impl PtrOwner {
 
     /// Gossip does not say which name is a container's own. An id is the last choice. Otherwise the longest name wins, because
     /// Compose builds a container's name from the alias that its replicas share.
-    fn offer(&mut self, label: &DnsLabel) {
+    fn consider_name(&mut self, label: &DnsLabel) {
         let rank = |name: &[u8]| (!is_id(name), name.len());
         if rank(label) > rank(&self.shown) {
             self.shown = Arc::clone(label);
@@ -159,14 +159,14 @@ impl DnsZone {
             containers: BTreeMap::new(),
             local: BTreeMap::new(),
             by_host: BTreeMap::new(),
-            outsiders: Vec::new(),
+            without_short_names: Vec::new(),
             sites: BTreeMap::new(),
             private_sites: BTreeMap::new(),
             networks: ClientNetworks::default(),
             own: NameAddresses::default(),
             names: BTreeMap::new(),
             prefixes: Vec::new(),
-            outside: BTreeSet::new(),
+            outside_instances: BTreeSet::new(),
             services: ServiceNames::default(),
         };
         own.iter().for_each(|ip| zone.own.add(*ip));
@@ -197,7 +197,7 @@ impl DnsZone {
 
     /// Adds clients that get no short names, such as proxies: no container should shadow the servers that they call.
     pub fn add_outsiders(&mut self, addresses: &[IpAddr]) {
-        self.outsiders.extend(addresses);
+        self.without_short_names.extend(addresses);
     }
 
     /// Adds a site's name below `site`, with the addresses of its proxies.
@@ -235,7 +235,7 @@ impl DnsZone {
         let label = DnsLabel::from(label.as_bytes());
         // A name with dots has no full name that a reverse name could point to.
         for ip in addresses.iter().filter(|_| !has_dots) {
-            names.entry(*ip).or_insert_with(|| PtrOwner::new(Arc::clone(&label), kind)).offer(&label);
+            names.entry(*ip).or_insert_with(|| PtrOwner::new(Arc::clone(&label), kind)).consider_name(&label);
         }
         let entry = to.entry(label).or_default();
         addresses.iter().for_each(|ip| entry.add(*ip));
@@ -250,7 +250,7 @@ impl DnsZone {
         }
         let members = catalogue.services.values().flat_map(|service| &service.members);
         let addresses = members.map(|member| member.instance.address);
-        self.outside = addresses.filter(|ip| !self.is_inside(*ip)).collect();
+        self.outside_instances = addresses.filter(|ip| !self.is_inside(*ip)).collect();
         self.services = ServiceNames { catalogue, own: own.into(), datacenter };
     }
 
@@ -273,11 +273,11 @@ impl DnsZone {
         let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
         let found = match self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)) {
             found if labels.len() > 1 && found != ZoneLookup::Elsewhere => found,
-            _ => self.containers.get(name.to_ascii_lowercase().as_bytes()).map_or(ZoneLookup::Nothing, whole),
+            _ => self.containers.get(name.to_ascii_lowercase().as_bytes()).map_or(ZoneLookup::Nothing, all_addresses),
         };
         match found {
-            ZoneLookup::Addresses(addresses) => listed(&addresses),
-            ZoneLookup::Far(addresses) => listed(addresses),
+            ZoneLookup::Addresses(addresses) => address_list(&addresses),
+            ZoneLookup::Far(addresses) => address_list(addresses),
             ZoneLookup::Address(address) => vec![address],
             _ => Vec::new(),
         }
@@ -303,7 +303,7 @@ impl DnsZone {
     /// Returns the network that an address inside the overlay belongs to.
     #[must_use]
     pub fn network_of(&self, address: IpAddr) -> &str {
-        self.networks.of(address)
+        self.networks.network_of(address)
     }
 
     /// Returns the addresses of all links of the container that has this one, or else only this one.
@@ -315,22 +315,22 @@ impl DnsZone {
     /// Looks up a name for a client. The labels come leftmost first, without the root.
     #[must_use]
     pub fn find(&self, labels: &[&[u8]], client: IpAddr) -> ZoneLookup<'_> {
-        if let Some(rest) = below(labels, &self.labels) {
-            return self.find_own(rest, client);
+        if let Some(rest) = strip_domain(labels, &self.labels) {
+            return self.find_in_domain(rest, client);
         }
         for (suffix, ipv4) in [([&b"in-addr"[..], b"arpa"], true), ([b"ip6", b"arpa"], false)] {
-            if let Some(rest) = below(labels, &suffix) {
+            if let Some(rest) = strip_domain(labels, &suffix) {
                 return self.find_reverse(rest, ipv4);
             }
         }
-        let consul = below(labels, &[b"consul"]).and_then(|rest| self.services.under_consul(rest));
+        let consul = strip_domain(labels, &[b"consul"]).and_then(|rest| self.services.under_consul(rest));
         consul.map_or(ZoneLookup::Elsewhere, |lookup| self.found(lookup))
     }
 
     fn found(&self, lookup: ServiceLookup) -> ZoneLookup<'_> {
         match lookup {
             ServiceLookup::Service(record) => ZoneLookup::Service(record),
-            ServiceLookup::Node(name) => self.hosts.get(&*name).map_or(ZoneLookup::Nothing, whole),
+            ServiceLookup::Node(name) => self.hosts.get(&*name).map_or(ZoneLookup::Nothing, all_addresses),
             ServiceLookup::Address(digits) => {
                 self.find_address(&digits).map_or(ZoneLookup::Nothing, ZoneLookup::Address)
             }
@@ -339,7 +339,7 @@ impl DnsZone {
         }
     }
 
-    fn find_own(&self, rest: &[&[u8]], client: IpAddr) -> ZoneLookup<'_> {
+    fn find_in_domain(&self, rest: &[&[u8]], client: IpAddr) -> ZoneLookup<'_> {
         let Some((kind, rest)) = rest.split_last() else { return ZoneLookup::Apex };
         let kind = Subdomain::ALL.into_iter().find(|(name, _)| kind.eq_ignore_ascii_case(name)).map(|(_, kind)| kind);
         match kind {
@@ -347,7 +347,7 @@ impl DnsZone {
             Some(Subdomain::Instance) => return self.found(self.services.under_ep(rest)),
             Some(Subdomain::Network) => return self.find_in_network(rest),
             Some(Subdomain::Near) if !rest.is_empty() => {
-                return self.find_short(rest, client).map_or(ZoneLookup::Nothing, moving);
+                return self.find_short(rest, client).map_or(ZoneLookup::Nothing, volatile_addresses);
             }
             _ => {}
         }
@@ -359,10 +359,10 @@ impl DnsZone {
             (Some(_), _) => return ZoneLookup::Nothing,
         };
         let found = match kind {
-            Subdomain::Node => self.hosts.get(&*label).map(whole),
+            Subdomain::Node => self.hosts.get(&*label).map(all_addresses),
             Subdomain::Container => self.containers.get(&*label).map(|all| self.find_container(all, client)),
-            Subdomain::Site => self.sites.get(&*label).map(whole),
-            Subdomain::Server => (label == b"ns").then(|| whole(&self.own)),
+            Subdomain::Site => self.sites.get(&*label).map(all_addresses),
+            Subdomain::Server => (label == b"ns").then(|| all_addresses(&self.own)),
             // Dealt with above.
             Subdomain::Service | Subdomain::Instance | Subdomain::Network | Subdomain::Near => None,
             Subdomain::Address => self.find_address(&label).map(ZoneLookup::Address),
@@ -373,8 +373,8 @@ impl DnsZone {
     /// Selects the containers of one name that a client means. The host, and any other client outside all networks,
     /// means all of them.
     fn find_container<'a>(&self, all: &'a NameAddresses, client: IpAddr) -> ZoneLookup<'a> {
-        match self.networks.near(client, all) {
-            _ if !self.is_container(client) => whole(all),
+        match self.networks.in_client_networks(client, all) {
+            _ if !self.is_container(client) => all_addresses(all),
             Some(near) => ZoneLookup::Addresses(Cow::Owned(near)),
             None => ZoneLookup::Far(all),
         }
@@ -385,7 +385,7 @@ impl DnsZone {
         let [label, network @ ..] = rest else { return ZoneLookup::Empty };
         let network = network.join(&b'.').to_ascii_lowercase();
         let all = self.containers.get(&*label.to_ascii_lowercase()).filter(|_| !network.is_empty());
-        let of = all.map(|all| all.only(|ip| self.networks.of(ip).as_bytes().eq_ignore_ascii_case(&network)));
+        let of = all.map(|all| all.only(|ip| self.networks.network_of(ip).as_bytes().eq_ignore_ascii_case(&network)));
         of.filter(|of| !of.is_empty()).map_or(ZoneLookup::Nothing, |of| ZoneLookup::Addresses(Cow::Owned(of)))
     }
 
@@ -406,7 +406,7 @@ impl DnsZone {
 
     /// The address that the digits spell, if we answer for it.
     fn find_address(&self, label: &[u8]) -> Option<IpAddr> {
-        digits(label).filter(|ip| self.is_inside(*ip) || self.outside.contains(ip))
+        digits(label).filter(|ip| self.is_inside(*ip) || self.outside_instances.contains(ip))
     }
 
     /// The name that spells an address in digits. It is below `consul` if the query was, because such a client may send
@@ -416,7 +416,7 @@ impl DnsZone {
             IpAddr::V4(v4) => format!("{:08x}", u32::from(v4)),
             IpAddr::V6(v6) => format!("{:032x}", u128::from(v6)),
         };
-        let is_ours = below(asked, &self.labels).is_some();
+        let is_ours = strip_domain(asked, &self.labels).is_some();
         let text = match &self.services.datacenter {
             Some(datacenter) if !is_ours => format!("{digits}.addr.{datacenter}.consul."),
             _ => format!("{digits}.addr.{}.", self.apex),
@@ -436,7 +436,9 @@ impl DnsZone {
     pub(crate) fn zone_of(&self, labels: &[&[u8]]) -> &WireName {
         let mut fitting: Option<&WireName> = None;
         for (suffix, ipv4) in [([&b"in-addr"[..], b"arpa"], true), ([b"ip6", b"arpa"], false)] {
-            let Some(asked) = below(labels, &suffix).and_then(|rest| reverse::parse(rest, ipv4)) else { continue };
+            let Some(asked) = strip_domain(labels, &suffix).and_then(|rest| reverse::parse(rest, ipv4)) else {
+                continue;
+            };
             fitting = self.prefixes.iter().find(|(prefix, _)| prefix.covers(&asked)).map(|(_, wire)| wire);
         }
         fitting.unwrap_or(&self.apex)
@@ -476,21 +478,21 @@ fn is_id(name: &[u8]) -> bool {
     name.len() >= SHORT_ID_DIGITS && name.iter().all(u8::is_ascii_hexdigit)
 }
 
-fn listed(addresses: &NameAddresses) -> Vec<IpAddr> {
+fn address_list(addresses: &NameAddresses) -> Vec<IpAddr> {
     addresses.v4.iter().copied().map(IpAddr::V4).chain(addresses.v6.iter().copied().map(IpAddr::V6)).collect()
 }
 
 /// Addresses that clients should not keep, because a container gets another at each start.
-fn moving(addresses: NameAddresses) -> ZoneLookup<'static> {
-    ZoneLookup::Service(ServiceDnsData { addresses, is_moving: true, targets: Vec::new() })
+fn volatile_addresses(addresses: NameAddresses) -> ZoneLookup<'static> {
+    ZoneLookup::Service(ServiceDnsData { addresses, is_volatile: true, targets: Vec::new() })
 }
 
-fn whole(addresses: &NameAddresses) -> ZoneLookup<'_> {
+fn all_addresses(addresses: &NameAddresses) -> ZoneLookup<'_> {
     ZoneLookup::Addresses(Cow::Borrowed(addresses))
 }
 
 /// The labels in front of a suffix, if the name ends with it.
-pub(crate) fn below<'a, 'b, S: AsRef<[u8]>>(labels: &'a [&'b [u8]], suffix: &[S]) -> Option<&'a [&'b [u8]]> {
+pub(crate) fn strip_domain<'a, 'b, S: AsRef<[u8]>>(labels: &'a [&'b [u8]], suffix: &[S]) -> Option<&'a [&'b [u8]]> {
     let at = labels.len().checked_sub(suffix.len())?;
     let (rest, end) = labels.split_at(at);
     end.iter().zip(suffix).all(|(have, want)| have.eq_ignore_ascii_case(want.as_ref())).then_some(rest)

@@ -20,7 +20,7 @@ fn require(holds: bool, at: usize, what: impl FnOnce() -> String) -> Result<(), 
 pub(crate) fn announced(machine: &Machine) -> impl Iterator<Item = IpAddr> {
     machine
         .announcer
-        .standings()
+        .statuses()
         .filter(|(_, it)| matches!(it, AnnouncerStatus::Announcing { .. }))
         .map(|(address, _)| address)
 }

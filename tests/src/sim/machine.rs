@@ -279,7 +279,7 @@ impl Machine {
         }
         self.announcer.handle_timeout(now);
         let outcomes =
-            self.announcer.standings().map(|(address, it)| (address, ElectionOutcome::OnLink("lan0".into(), it)));
+            self.announcer.statuses().map(|(address, it)| (address, ElectionOutcome::OnLink("lan0".into(), it)));
         if std::mem::replace(&mut self.outcomes, outcomes.collect()) != self.outcomes {
             self.director.handle_input(DirectorInput::Elections(self.outcomes.clone()), now);
         }

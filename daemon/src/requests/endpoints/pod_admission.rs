@@ -83,7 +83,7 @@ mod tests {
 
     async fn send(state: &KubernetesState, tables: &str) {
         let tables = serde_json::from_str(tables).unwrap();
-        state.receiver.lock().handle_last_piece(SyncPosition { session: 1, number: 0 }, tables).unwrap();
+        state.receiver.lock().handle_last_chunk(SyncPosition { session: 1, number: 0 }, tables).unwrap();
         assert!(state.are_policies_behind());
         state.update_policies(async {}).await.unwrap();
         assert!(!state.are_policies_behind());

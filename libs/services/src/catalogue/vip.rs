@@ -205,7 +205,14 @@ mod tests {
         let mut vips = |names: &[&str], seconds: u64| {
             let instances = names.iter().map(|name| instance(name, "10.42.1.4", 80, Health::Passing)).collect();
             let now = start + Duration::from_secs(seconds);
-            last = Catalogue::following(&[report("a", instances)], BTreeMap::new(), &ranges, &last, &mut cooldown, now);
+            last = Catalogue::from_previous(
+                &[report("a", instances)],
+                BTreeMap::new(),
+                &ranges,
+                &last,
+                &mut cooldown,
+                now,
+            );
             last.services.values().map(|service| service.vips[0]).collect::<Vec<_>>()
         };
         let home = |name: &str| {
@@ -232,7 +239,7 @@ mod tests {
         let mut last = Catalogue::default();
         for round in 0..3 {
             let instances = (0..3).map(|n| instance(&format!("r{round}-{n}"), "10.42.1.4", 80, Health::Passing));
-            last = Catalogue::following(
+            last = Catalogue::from_previous(
                 &[report("a", instances.collect())],
                 BTreeMap::new(),
                 &ranges,

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::ports::{self, ConsulPort};
 use super::time;
-use crate::registrant::{Registrant, shown};
+use crate::registrant::{Registrant, quote_input};
 
 /// Consul's default timeout for a check.
 const TIMEOUT: TimeSpan = TimeSpan::from_secs(10);
@@ -269,7 +269,7 @@ impl JsonFields {
             value => value.as_u64().map(std::time::Duration::from_nanos),
         };
         let refuse = || {
-            let given = shown(&value.to_string());
+            let given = quote_input(&value.to_string());
             refused(field, format!("{given} is not a duration: write 10s or a number of nanoseconds, up to 49 days"))
         };
         time.and_then(time::span).map(Some).ok_or_else(refuse)
@@ -281,7 +281,7 @@ impl JsonFields {
             "passing" => Ok(Some(Health::Passing)),
             "warning" => Ok(Some(Health::Warning)),
             "critical" => Ok(Some(Health::Critical)),
-            other => Err(refused(field, format!("`{}` is not passing, warning or critical", shown(other)))),
+            other => Err(refused(field, format!("`{}` is not passing, warning or critical", quote_input(other)))),
         }
     }
 

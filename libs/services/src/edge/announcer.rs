@@ -1,6 +1,7 @@
 //! The election of an address's announcer on its link, and the answers to ARP and neighbour discovery. It follows the conflict
 //! detection of RFC 5227, with shorter times.
 //!
+//! The *announcer* is the host that answers for an address; the *standbys* are ranked to take it over.
 //! The first standbys probe the announcer. When it falls silent they claim the address, one after another, and announce it if nobody
 //! objects. An announcer probes for its own addresses too, so it finds a second one as soon as the link joins them.
 
@@ -12,13 +13,13 @@ use overlay_wire::HostId;
 use overlay_wire::neighbour::{ElectionRole, ElectionTag, FrameKind, MacAddress, NeighbourFrame};
 
 /// How many standbys probe. The others move up when gossip reports those ahead of them as down.
-const WATCHERS: u8 = 3;
+const PROBING_STANDBYS: u8 = 3;
 /// How often a standby probes, and how long the first one waits without an answer: four probes.
 const WATCH_EVERY: Duration = Duration::from_millis(300);
-const SILENCE: Duration = Duration::from_millis(1200);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The same while a machine outside the cluster has the address.
 const WATCH_NON_MEMBER_EVERY: Duration = Duration::from_secs(1);
-const NON_MEMBER_SILENCE: Duration = Duration::from_millis(3500);
+const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How much longer each further standby waits.
 const STANDBY_STAGGER: Duration = Duration::from_millis(400);
 /// The number of probes in a claim, and the pause after each.
@@ -36,11 +37,11 @@ const ANNOUNCE_PAUSES: [Duration; 5] = [
     Duration::from_secs(60),
 ];
 /// Marks the `turn` field as holding an announcer's seniority. Announcers of release 0.2.0 send 0 there.
-const SENIORITY: u8 = 0x80;
+const SENIORITY_FLAG: u8 = 0x80;
 /// An announcer gives way to a non-member that claims the address twice within this time (RFC 5227, section 2.4).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an isolated announcer keeps an address while a standby still reaches other members.
-const ALONE_FOR: Duration = Duration::from_secs(3);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An address that this host could announce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,11 +50,11 @@ pub struct AddressCandidacy {
     pub link: u32,
     /// That interface's hardware address.
     pub mac: MacAddress,
-    /// How many hosts should take the address before this one.
+    /// This host's rank: how many hosts should take the address before this one.
     pub turn: u8,
 }
 
-/// This host's part in an address.
+/// This host's role for an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnnouncerStatus {
     /// It would take the address over.
@@ -97,7 +98,7 @@ struct AnnouncingState {
     rivals: u32,
     conflict_at: Option<Instant>,
     /// The time since which this host has been isolated while a standby reaches members.
-    alone_since: Option<Instant>,
+    isolated_since: Option<Instant>,
 }
 
 impl AnnouncingState {
@@ -110,7 +111,7 @@ impl AnnouncingState {
             non_member_at: None,
             rivals: 0,
             conflict_at: None,
-            alone_since: None,
+            isolated_since: None,
         }
     }
 }
@@ -140,7 +141,7 @@ pub struct EdgeAnnouncer {
     elections: BTreeMap<IpAddr, AddressElection>,
     sender: FrameSender,
     /// When this host last probed for all its addresses at once.
-    swept_at: Option<Instant>,
+    probed_all_at: Option<Instant>,
 }
 
 impl EdgeAnnouncer {
@@ -151,13 +152,13 @@ impl EdgeAnnouncer {
         Self {
             elections: BTreeMap::new(),
             sender: FrameSender { host, reach: 0, now, outbox: VecDeque::new() },
-            swept_at: None,
+            probed_all_at: None,
         }
     }
 
     /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
     pub fn set_candidacies(&mut self, desired: &BTreeMap<IpAddr, AddressCandidacy>, reach: u8, now: Instant) {
-        self.notice_stall(now);
+        self.reclaim_after_stall(now);
         self.sender.reach = reach;
         self.elections.retain(|address, election| {
             let AddressCandidacy { link, mac, .. } = election.candidacy;
@@ -171,13 +172,13 @@ impl EdgeAnnouncer {
             let state = ElectionState::Standby { owner: ObservedOwner::Unknown, heard: now };
             let election =
                 self.elections.entry(address).or_insert(AddressElection { address, candidacy, state, probe_at: now });
-            let has_crossed = (election.candidacy.turn < WATCHERS) != (candidacy.turn < WATCHERS);
+            let has_crossed = (election.candidacy.turn < PROBING_STANDBYS) != (candidacy.turn < PROBING_STANDBYS);
             if has_crossed && matches!(election.state, ElectionState::Standby { .. }) {
                 election.state = state;
             }
             election.candidacy = candidacy;
             if let ElectionState::Announcing(announcing) = &mut election.state {
-                announcing.alone_since.take_if(|_| reach > 0);
+                announcing.isolated_since.take_if(|_| reach > 0);
             }
         }
     }
@@ -208,7 +209,7 @@ impl EdgeAnnouncer {
 
     /// Handles a frame that has arrived on a link.
     pub fn handle_frame(&mut self, link: u32, frame: &NeighbourFrame, now: Instant) {
-        self.notice_stall(now);
+        self.reclaim_after_stall(now);
         // A request's source address is in use by its sender.
         if let FrameKind::Request { source: Some(address) } = frame.kind {
             self.dispatch(link, &NeighbourFrame { kind: FrameKind::Announcement, address, tag: None, ..*frame }, now);
@@ -218,7 +219,7 @@ impl EdgeAnnouncer {
 
     /// Runs the timers that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.notice_stall(now);
+        self.reclaim_after_stall(now);
         let count = self.elections.values().filter(|it| matches!(it.state, ElectionState::Announcing(_))).count();
         let check_every = CHECK_EVERY.max(CHECK_PAUSE * count as u32);
         // With many addresses, the probes take turns, so that a second announcer of them is soon found.
@@ -242,8 +243,8 @@ impl EdgeAnnouncer {
         self.sender.outbox.pop_front()
     }
 
-    /// This host's part in each address.
-    pub fn standings(&self) -> impl Iterator<Item = (IpAddr, AnnouncerStatus)> {
+    /// This host's status for each address.
+    pub fn statuses(&self) -> impl Iterator<Item = (IpAddr, AnnouncerStatus)> {
         self.elections.iter().map(|(address, election)| match election.state {
             ElectionState::Announcing(AnnouncingState { rivals, .. }) => {
                 (*address, AnnouncerStatus::Announcing { rivals })
@@ -256,21 +257,21 @@ impl EdgeAnnouncer {
     }
 
     fn dispatch(&mut self, link: u32, frame: &NeighbourFrame, now: Instant) {
-        let is_meant = |it: &&mut AddressElection| it.candidacy.link == link && it.candidacy.mac != frame.from;
-        let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) else { return };
+        let is_addressed = |it: &&mut AddressElection| it.candidacy.link == link && it.candidacy.mac != frame.from;
+        let Some(election) = self.elections.get_mut(&frame.address).filter(is_addressed) else { return };
         let has_conflict =
             election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == ElectionRole::Announcing);
         election.handle_frame(&mut self.sender, frame, now);
         // A link that was split has two announcers for the other addresses too.
-        if has_conflict && self.swept_at.is_none_or(|at| at + SILENCE <= now) {
-            self.swept_at = Some(now);
+        if has_conflict && self.probed_all_at.is_none_or(|at| at + SILENCE_TIMEOUT <= now) {
+            self.probed_all_at = Some(now);
             self.elections.values_mut().filter(|it| it.probed_at().is_some()).for_each(|it| it.probe_at = now);
         }
     }
 
     /// Claims all addresses again after a stall, before answering for them, because another host may have taken over.
-    fn notice_stall(&mut self, now: Instant) {
-        if now.saturating_duration_since(std::mem::replace(&mut self.sender.now, now)) <= SILENCE {
+    fn reclaim_after_stall(&mut self, now: Instant) {
+        if now.saturating_duration_since(std::mem::replace(&mut self.sender.now, now)) <= SILENCE_TIMEOUT {
             return;
         }
         for election in self.elections.values_mut() {
@@ -299,11 +300,11 @@ impl AddressElection {
     /// When a standby claims the address unless it hears from its owner; `None` if it is too far behind to watch.
     fn claim_at(&self) -> Option<Instant> {
         let ElectionState::Standby { owner, heard } = self.state else { return None };
-        let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < WATCHERS)?);
+        let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < PROBING_STANDBYS)?);
         Some(match owner {
             ObservedOwner::Nobody => heard + CLAIM_PAUSE * rank,
-            ObservedOwner::NonMember(_) => heard + NON_MEMBER_SILENCE + STANDBY_STAGGER * rank,
-            ObservedOwner::Unknown | ObservedOwner::Member(_) => heard + SILENCE + STANDBY_STAGGER * rank,
+            ObservedOwner::NonMember(_) => heard + NON_MEMBER_TIMEOUT + STANDBY_STAGGER * rank,
+            ObservedOwner::Unknown | ObservedOwner::Member(_) => heard + SILENCE_TIMEOUT + STANDBY_STAGGER * rank,
         })
     }
 
@@ -384,27 +385,27 @@ impl AddressElection {
         now: Instant,
     ) {
         let within = |at: Instant, time: Duration| now.saturating_duration_since(at) < time;
-        let is_beaten = match (claimant, frame.tag) {
+        let has_lost = match (claimant, frame.tag) {
             // The one that reaches more members was on the side of the link where the cluster is.
             // Otherwise the one that has announced for longer has the clients.
             (Some(ObservedOwner::Member(_)), Some(tag)) => {
-                let own = if tag.turn & SENIORITY == 0 { tag.turn } else { seniority(announcing.since, now) };
+                let own = if tag.turn & SENIORITY_FLAG == 0 { tag.turn } else { seniority(announcing.since, now) };
                 (tag.reach, tag.turn, tag.host) > (sender.reach, own, sender.host)
             }
             (Some(_), _) => announcing.non_member_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
             (None, Some(tag)) if tag.role == ElectionRole::Watching && tag.reach > 0 && sender.reach == 0 => {
-                !within(*announcing.alone_since.get_or_insert(now), ALONE_FOR)
+                !within(*announcing.isolated_since.get_or_insert(now), ISOLATION_TIMEOUT)
             }
             (None, _) => false,
         };
-        if is_beaten {
+        if has_lost {
             self.release(sender, now);
             self.state = ElectionState::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
             return;
         }
         let is_other_announcer =
             frame.tag.is_some_and(|tag| matches!(tag.role, ElectionRole::Announcing | ElectionRole::Releasing));
-        if is_other_announcer && !announcing.conflict_at.is_some_and(|at| within(at, SILENCE)) {
+        if is_other_announcer && !announcing.conflict_at.is_some_and(|at| within(at, SILENCE_TIMEOUT)) {
             (announcing.rivals, announcing.conflict_at) = (announcing.rivals.wrapping_add(1), Some(now));
         }
         match (frame.kind, frame.tag.map(|tag| tag.role)) {
@@ -461,10 +462,10 @@ impl AddressElection {
     }
 }
 
-/// Encodes the time spent announcing logarithmically, three steps per doubling, with the `SENIORITY` bit set.
+/// Encodes the time spent announcing logarithmically, three steps per doubling, with the `SENIORITY_FLAG` bit set.
 fn seniority(since: Instant, now: Instant) -> u8 {
     let tenths = now.saturating_duration_since(since).as_millis().min(1 << 40) / 100 + 1;
-    SENIORITY | tenths.pow(3).ilog2() as u8
+    SENIORITY_FLAG | tenths.pow(3).ilog2() as u8
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The announcer of each edge address, and the order in which the others would take it over.
+//! Finds the announcer of each edge address (the host that answers ARP for it), and the order in which others would take it over.
 //!
 //! Hosts that have the same records come to the same order. It prefers the hosts with the fewest addresses.
 
@@ -20,7 +20,7 @@ pub struct EdgeCandidate<'a> {
     pub name: &'a str,
     /// Whether it answers this host.
     pub is_reachable: bool,
-    /// Its part in each address that it could announce.
+    /// Its role for each address that it could announce.
     pub stances: &'a BTreeMap<IpAddr, EdgeRole>,
 }
 
@@ -44,8 +44,10 @@ pub struct EdgePlacement {
 /// Places addresses. Each comes with the names of the hosts that may announce it; without any, all may.
 #[must_use]
 pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[EdgeCandidate<'_>]) -> BTreeMap<IpAddr, EdgePlacement> {
-    let mut placements: BTreeMap<IpAddr, EdgePlacement> =
-        addresses.iter().map(|(address, allowed)| (*address, gather(*address, allowed, candidates))).collect();
+    let mut placements: BTreeMap<IpAddr, EdgePlacement> = addresses
+        .iter()
+        .map(|(address, allowed)| (*address, unordered_placement(*address, allowed, candidates)))
+        .collect();
     let mut loads: BTreeMap<HostId, usize> = BTreeMap::new();
     for announcer in placements.values().filter_map(|placement| placement.announcer) {
         *loads.entry(announcer).or_default() += 1;
@@ -56,7 +58,7 @@ pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[EdgeCandidate<'_>])
     for (address, placement) in &mut placements {
         let announcer = placement.announcer;
         let extra = |host: HostId| inherited.get(&(announcer, host)).copied().unwrap_or(0);
-        placement.standbys.sort_by_cached_key(|host| (load(*host) + extra(*host), weight(*address, *host), *host));
+        placement.standbys.sort_by_cached_key(|host| (load(*host) + extra(*host), tie_breaker(*address, *host), *host));
         if let Some(first) = placement.standbys.first() {
             *inherited.entry((announcer, *first)).or_default() += 1;
             placement.is_surplus = announcer.is_some_and(|announcer| load(announcer) >= load(*first) + 2);
@@ -65,7 +67,7 @@ pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[EdgeCandidate<'_>])
     placements
 }
 
-fn gather(address: IpAddr, allowed: &[String], candidates: &[EdgeCandidate<'_>]) -> EdgePlacement {
+fn unordered_placement(address: IpAddr, allowed: &[String], candidates: &[EdgeCandidate<'_>]) -> EdgePlacement {
     let (mut placement, mut newest) = (EdgePlacement::default(), None);
     for candidate in candidates.iter().filter(|it| allowed.is_empty() || allowed.iter().any(|name| name == it.name)) {
         let Some(role) = candidate.stances.get(&address) else { continue };
@@ -92,7 +94,7 @@ fn gather(address: IpAddr, allowed: &[String], candidates: &[EdgeCandidate<'_>])
 }
 
 /// Mixes an address with a host, so that hosts with equal loads come in another order for each address.
-fn weight(address: IpAddr, host: HostId) -> u64 {
+fn tie_breaker(address: IpAddr, host: HostId) -> u64 {
     let fold = |bits: u128| (bits >> 64) as u64 ^ bits as u64;
     let mixed = (fold(to_bits(address)) ^ fold(u128::from_be_bytes(host.0))).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ (mixed >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -144,25 +144,25 @@ mod tests {
     #[test]
     fn whole_tables_alone_decide_whether_policies_are_enforced() {
         let mut receiver = TableReceiver::default();
-        receiver.handle_last_piece(at(1, 0), TableChanges::default()).unwrap();
+        receiver.handle_last_chunk(at(1, 0), TableChanges::default()).unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", Some(1))).unwrap();
         assert_eq!(receiver.tables().policy(), None);
-        receiver.handle_piece(at(2, 0), policy("a/b", Some(1))).unwrap();
+        receiver.handle_chunk(at(2, 0), policy("a/b", Some(1))).unwrap();
         assert_eq!(receiver.tables().policy(), None);
-        receiver.handle_last_piece(at(2, 1), TableChanges::default()).unwrap();
+        receiver.handle_last_chunk(at(2, 1), TableChanges::default()).unwrap();
         receiver.handle_difference(at(2, 2), TableChanges::default()).unwrap();
         assert_eq!(receiver.tables().to_changes().policy, policy("a/b", Some(1)).policy);
-        receiver.handle_last_piece(at(3, 0), TableChanges::default()).unwrap();
+        receiver.handle_last_chunk(at(3, 0), TableChanges::default()).unwrap();
         assert_eq!(receiver.tables().policy(), None);
     }
 
     #[test]
     fn policy_that_is_sent_again_keeps_its_allocation() {
         let mut receiver = TableReceiver::default();
-        receiver.handle_last_piece(at(1, 0), policy("a/b", Some(1))).unwrap();
+        receiver.handle_last_chunk(at(1, 0), policy("a/b", Some(1))).unwrap();
         let first = receiver.tables().shared_policy().unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", Some(1))).unwrap();
-        receiver.handle_last_piece(at(2, 0), policy("a/b", Some(1))).unwrap();
+        receiver.handle_last_chunk(at(2, 0), policy("a/b", Some(1))).unwrap();
         assert!(Arc::ptr_eq(&first.policies["a/b"], &receiver.tables().policy().unwrap().policies["a/b"]));
         receiver.handle_difference(at(2, 1), policy("a/b", None)).unwrap();
         assert_eq!((first.policies.len(), receiver.tables().policy().unwrap().policies.len()), (1, 0));
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn policies_beyond_the_limit_are_refused_until_others_go() {
         let (mut receiver, half) = (TableReceiver::default(), Some(MAX_ENTRIES / 2));
-        receiver.handle_last_piece(at(1, 0), policy("a/b", half)).unwrap();
+        receiver.handle_last_chunk(at(1, 0), policy("a/b", half)).unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", half)).unwrap();
         assert_eq!(receiver.handle_difference(at(1, 2), policy("a/c", half)), Err(ReceiveError::TooLarge));
         receiver.handle_difference(at(1, 2), policy("a/b", None)).unwrap();

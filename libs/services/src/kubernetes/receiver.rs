@@ -52,7 +52,7 @@ impl TableReceiver {
     ///
     /// # Errors
     /// When the chunk is out of sequence or the tables grow too large. The chunks before it are discarded.
-    pub fn handle_piece(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
+    pub fn handle_chunk(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
         let tables = self.collect(position, changes)?;
         self.arriving = Some((position, tables));
         Ok(())
@@ -61,8 +61,8 @@ impl TableReceiver {
     /// Collects the last chunk and applies the tables.
     ///
     /// # Errors
-    /// As [`Self::handle_piece`].
-    pub fn handle_last_piece(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
+    /// As [`Self::handle_chunk`].
+    pub fn handle_last_chunk(&mut self, position: SyncPosition, changes: TableChanges) -> Result<(), ReceiveError> {
         let tables = self.collect(position, changes)?;
         self.changed.extend(self.tables.keys().chain(tables.keys()).map(str::to_owned));
         (self.tables, self.position) = (tables, Some(position));

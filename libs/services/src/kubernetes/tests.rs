@@ -146,9 +146,9 @@ fn tables_in_force_stay_until_the_last_piece() {
     let mut receiver = TableReceiver::restored(before.clone());
     assert_eq!(receiver.poll_changed(), [WEB.to_owned()].into());
     let db = TableChanges { services: [("shop/db".to_owned(), Some(Service::default()))].into(), ..Default::default() };
-    receiver.handle_piece(at(1, 0), db).unwrap();
+    receiver.handle_chunk(at(1, 0), db).unwrap();
     assert_eq!((receiver.tables(), receiver.position()), (&before, None));
-    receiver.handle_last_piece(at(1, 1), TableChanges::default()).unwrap();
+    receiver.handle_last_chunk(at(1, 1), TableChanges::default()).unwrap();
     assert_eq!(receiver.tables().keys().collect::<Vec<_>>(), ["shop/db"]);
     assert_eq!(receiver.poll_changed(), ["shop/db".to_owned(), WEB.to_owned()].into());
 }
@@ -158,7 +158,7 @@ fn tables_that_arrive_again_take_no_memory_for_what_is_in_force() {
     let mut receiver = TableReceiver::default();
     let mut receive = |session, state| {
         let whole = changes(TrafficPolicy::Cluster, vec![slice(WEB, &[(1, state)])]);
-        receiver.handle_last_piece(at(session, 0), whole).unwrap();
+        receiver.handle_last_chunk(at(session, 0), whole).unwrap();
         receiver.tables().clone()
     };
     let [first, same, other] = [receive(1, Ready), receive(2, Ready), receive(3, NotReady)];
@@ -171,9 +171,9 @@ fn tables_that_arrive_again_take_no_memory_for_what_is_in_force() {
 fn message_out_of_sequence_is_refused() {
     let (mut receiver, none) = (TableReceiver::default(), TableChanges::default);
     assert!(receiver.handle_difference(at(1, 0), none()).is_err(), "nothing came whole yet");
-    receiver.handle_piece(at(1, 0), none()).unwrap();
-    assert!(receiver.handle_last_piece(at(1, 2), none()).is_err(), "a piece is missing");
-    receiver.handle_last_piece(at(2, 0), none()).unwrap();
+    receiver.handle_chunk(at(1, 0), none()).unwrap();
+    assert!(receiver.handle_last_chunk(at(1, 2), none()).is_err(), "a piece is missing");
+    receiver.handle_last_chunk(at(2, 0), none()).unwrap();
     for position in [at(2, 0), at(2, 2), at(1, 1), at(2, u64::MAX)] {
         assert_eq!(receiver.handle_difference(position, none()), Err(ReceiveError::OutOfSequence(position)));
     }
@@ -183,7 +183,7 @@ fn message_out_of_sequence_is_refused() {
 #[test]
 fn difference_that_is_too_large_changes_nothing() {
     let mut receiver = TableReceiver::default();
-    receiver.handle_last_piece(at(1, 0), changes(TrafficPolicy::Cluster, Vec::new())).unwrap();
+    receiver.handle_last_chunk(at(1, 0), changes(TrafficPolicy::Cluster, Vec::new())).unwrap();
     let before = receiver.tables().clone();
     let wide = Service {
         addresses: vec![[10, 96, 0, 8].into(); 1000],

@@ -52,7 +52,8 @@ impl DnsZone {
             let ids: BTreeSet<&str> = names.iter().copied().filter(|name| is_id(name.as_bytes())).collect();
             let key = if ids.is_empty() {
                 // A second address of one family in one network is another container with the same names.
-                let count = namesakes.entry((names, self.networks.of(*address), address.is_ipv4())).or_default();
+                let count =
+                    namesakes.entry((names, self.networks.network_of(*address), address.is_ipv4())).or_default();
                 *count += 1;
                 (names.clone(), *count)
             } else {
@@ -80,7 +81,7 @@ impl DnsZone {
         let published = self.by_host.get(&text(host)).and_then(|names| names.get(&text(&name.join(&b'.'))));
         let Some(all) = published.map(|addresses| NameAddresses::of(addresses)) else { return ZoneLookup::Nothing };
 
-        let near = self.networks.near(client, &all).filter(|_| self.is_container(client));
+        let near = self.networks.in_client_networks(client, &all).filter(|_| self.is_container(client));
         ZoneLookup::Addresses(std::borrow::Cow::Owned(near.unwrap_or(all)))
     }
 }

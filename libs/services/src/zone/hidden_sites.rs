@@ -1,4 +1,4 @@
-//! The names of sites that the overlay answers itself: private ones, and those with a list of visitors.
+//! DNS names of *hidden* sites: private ones, and those with an allow-list (`visitors`). The overlay answers for these itself.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,7 @@ impl DnsZone {
         self.private_sites.insert(name.into(), proxies.map(collect).map_or(HiddenSite::Public, HiddenSite::Private));
     }
 
-    /// Adds a site with a list. Its `devices` get its `proxies`, and containers its `frontends`, if any container may be listed.
+    /// Adds a site with an allow-list. Its `devices` get its `proxies`, and containers its `frontends`, if any container may be listed.
     /// Others get the outside address, at which a device in the LAN is a client like any other.
     pub fn add_listed_site(
         &mut self,
@@ -45,7 +45,7 @@ impl DnsZone {
 
     /// Finds the proxies of a hidden site. A proxy gets none, because its server often has the site's own name.
     pub(crate) fn find_private_site(&self, labels: &[&[u8]], client: IpAddr) -> Option<&NameAddresses> {
-        if self.private_sites.is_empty() || self.outsiders.contains(&client) {
+        if self.private_sites.is_empty() || self.without_short_names.contains(&client) {
             return None;
         }
 

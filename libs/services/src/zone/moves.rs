@@ -11,7 +11,7 @@ use super::{DnsZone, is_id};
 /// How long a container may be missing, or overlap with its successor, and still count as restarted.
 const RESTART_TIME: Duration = Duration::from_secs(15);
 /// How long a name without containers is remembered, and how many such names are.
-const MEMORY: Duration = Duration::from_secs(3600);
+const REMEMBER_FOR: Duration = Duration::from_secs(3600);
 const MAX_REMEMBERED: usize = 16_384;
 
 /// The number of a name's containers, by host.
@@ -83,13 +83,13 @@ impl NameWatch {
             }
             watched.differs_since = None;
             remembered += 1;
-            now < *watched.absent_since.get_or_insert(now) + MEMORY && remembered <= MAX_REMEMBERED
+            now < *watched.absent_since.get_or_insert(now) + REMEMBER_FOR && remembered <= MAX_REMEMBERED
         });
 
         let mut moves = Vec::new();
         for (key, placement) in placements {
             let watched = self.names.entry(key.clone()).or_default();
-            if watched.absent_since.take().is_some_and(|since| now >= since + MEMORY) {
+            if watched.absent_since.take().is_some_and(|since| now >= since + REMEMBER_FOR) {
                 watched.settled.clear();
             }
             if watched.settled == placement {
@@ -161,7 +161,7 @@ fn placements(zone: &DnsZone) -> BTreeMap<(String, String), CountsByHost> {
             // A container has one address of each family in a network.
             let mut counts: BTreeMap<&str, [usize; 2]> = BTreeMap::new();
             for address in addresses {
-                counts.entry(zone.networks.of(*address)).or_default()[usize::from(address.is_ipv6())] += 1;
+                counts.entry(zone.networks.network_of(*address)).or_default()[usize::from(address.is_ipv6())] += 1;
             }
             for (network, [v4, v6]) in counts {
                 all.entry((name.clone(), network.to_owned())).or_default().insert(host.clone(), v4.max(v6));

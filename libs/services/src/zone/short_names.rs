@@ -1,4 +1,4 @@
-//! Short names: those that a container finds on its engine's own bridge, without a domain.
+//! Looks up short names: containers' names without a domain, such as `db`, as they work on an engine's own bridge network.
 //!
 //! They are looked up in the client's networks alone, so a container hides no outside name from anybody else.
 
@@ -7,14 +7,14 @@ use std::net::IpAddr;
 
 use overlay_wire::dns_relay::RelayedLink;
 
-use super::{DnsLabel, DnsZone, listed};
+use super::{DnsLabel, DnsZone, address_list};
 use crate::addresses::NameAddresses;
 
 impl DnsZone {
     /// Whether a client gets short names: it is a container of the overlay.
     #[must_use]
     pub fn has_short_names(&self, client: IpAddr) -> bool {
-        self.is_inside(client) && !self.own.contains(client) && !self.outsiders.contains(&client)
+        self.is_inside(client) && !self.own.contains(client) && !self.without_short_names.contains(&client)
     }
 
     /// Whether a client may ask on behalf of a container. Only the host may, which can look up all names anyway.
@@ -27,10 +27,10 @@ impl DnsZone {
         if !self.has_short_names(client) {
             return None;
         }
-        let name = joined(labels)?;
-        let near = self.containers.get(&*name).and_then(|all| self.networks.near(client, all));
+        let name = join_labels(labels)?;
+        let near = self.containers.get(&*name).and_then(|all| self.networks.in_client_networks(client, all));
         near.or_else(|| {
-            self.networks.of_client(&client).find_map(|network| {
+            self.networks.networks_of_client(&client).find_map(|network| {
                 self.in_network(&self.containers, without_network(&name, network.as_bytes())?, network)
             })
         })
@@ -38,11 +38,11 @@ impl DnsZone {
 
     /// Finds containers as Docker's resolver does: those of this host come first, and the first network that has the name decides.
     pub(crate) fn find_relayed(&self, labels: &[&[u8]], links: &[RelayedLink<'_>]) -> Option<NameAddresses> {
-        let name = joined(labels)?;
+        let name = join_labels(labels)?;
         [&self.local, &self.containers].into_iter().find_map(|containers| {
             let plain = links.iter().map(|link| (&name[..], link));
             let qualified = links.iter().filter_map(|link| Some((without_network(&name, link.network)?, link)));
-            plain.chain(qualified).find_map(|(name, link)| self.beside(containers, name, link.address))
+            plain.chain(qualified).find_map(|(name, link)| self.in_network_of_link(containers, name, link.address))
         })
     }
 
@@ -53,7 +53,7 @@ impl DnsZone {
         client: IpAddr,
         may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
     ) -> Option<NameAddresses> {
-        let all = self.containers.get(&*joined(labels)?)?;
+        let all = self.containers.get(&*join_labels(labels)?)?;
         let links = self.networks.links_of(&client);
         Some(all.only(|address| links.iter().any(|link| may_reach(*link, address)))).filter(|found| !found.is_empty())
     }
@@ -63,11 +63,11 @@ impl DnsZone {
     pub fn moved_since(&self, earlier: &Self) -> BTreeMap<String, Vec<IpAddr>> {
         let mut moved = BTreeMap::new();
         for (name, before) in earlier.local.iter().filter(|(name, before)| self.local.get(*name) != Some(*before)) {
-            for network in listed(before).into_iter().map(|address| earlier.networks.of(address)) {
+            for network in address_list(before).into_iter().map(|address| earlier.networks.network_of(address)) {
                 if self.in_network(&self.local, name, network).is_none()
                     && let Some(now) = self.in_network(&self.containers, name, network)
                 {
-                    moved.insert(format!("{}.{network}", String::from_utf8_lossy(name)), listed(&now));
+                    moved.insert(format!("{}.{network}", String::from_utf8_lossy(name)), address_list(&now));
                 }
             }
         }
@@ -75,13 +75,13 @@ impl DnsZone {
     }
 
     /// The containers of a name in the network of a link.
-    fn beside(
+    fn in_network_of_link(
         &self,
         containers: &BTreeMap<DnsLabel, NameAddresses>,
         name: &[u8],
         link: IpAddr,
     ) -> Option<NameAddresses> {
-        self.in_network(containers, name, self.networks.of(link))
+        self.in_network(containers, name, self.networks.network_of(link))
     }
 
     fn in_network(
@@ -90,13 +90,13 @@ impl DnsZone {
         name: &[u8],
         network: &str,
     ) -> Option<NameAddresses> {
-        Some(containers.get(name)?.only(|address| self.networks.of(address) == network))
+        Some(containers.get(name)?.only(|address| self.networks.network_of(address) == network))
             .filter(|found| !found.is_empty())
     }
 }
 
 /// The name in lower case. No container may stand for `localhost` (RFC 6761, section 6.3).
-fn joined(labels: &[&[u8]]) -> Option<Vec<u8>> {
+fn join_labels(labels: &[&[u8]]) -> Option<Vec<u8>> {
     let mut name = labels.join(&b'.');
     name.make_ascii_lowercase();
     (name != b"localhost").then_some(name)

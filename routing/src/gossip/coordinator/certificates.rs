@@ -189,7 +189,7 @@ impl Gossip {
 
     /// The current status of this host's certificate.
     #[must_use]
-    pub fn own_standing(&self) -> CertificateStatus {
+    pub fn own_certificate_status(&self) -> CertificateStatus {
         self.trust.cert_status()
     }
 

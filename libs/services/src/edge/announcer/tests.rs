@@ -67,7 +67,7 @@ impl Link {
 
     fn announcers(&self) -> Vec<usize> {
         let announces =
-            |host: &Host| host.announcer.standings().any(|(_, it)| matches!(it, AnnouncerStatus::Announcing { .. }));
+            |host: &Host| host.announcer.statuses().any(|(_, it)| matches!(it, AnnouncerStatus::Announcing { .. }));
         (0..self.hosts.len()).filter(|n| self.hosts[*n].is_running && announces(&self.hosts[*n])).collect()
     }
 
@@ -251,7 +251,7 @@ fn stranger_keeps_its_address_and_gets_it_back() {
     link.has_non_member = true;
     link.run(20_000);
     assert_eq!((link.announcers(), link.cached), (vec![], None));
-    assert!(link.hosts[0].announcer.standings().eq([(link.address, AnnouncerStatus::Blocked(NON_MEMBER))]));
+    assert!(link.hosts[0].announcer.statuses().eq([(link.address, AnnouncerStatus::Blocked(NON_MEMBER))]));
     link.has_non_member = false;
     link.until(&[0]);
     link.has_non_member = true;
@@ -294,5 +294,5 @@ fn two_announcers_of_many_addresses_part_within_a_second() {
     link.hosts[1].side = 0;
     assert!(link.until(&[1]) < 1000);
     link.run(100);
-    assert!(link.hosts[1].announcer.standings().all(|(_, it)| it == AnnouncerStatus::Announcing { rivals: 1 }));
+    assert!(link.hosts[1].announcer.statuses().all(|(_, it)| it == AnnouncerStatus::Announcing { rivals: 1 }));
 }
