@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn lease_becomes_changes_in_working_order() {
         let lease = lease(&["10.42.1.1", "fe80::1"]);
-        let changes = changes(&lease, Some("02:00:00:00:00:01"), &RoutePlan::alone(&lease));
+        let changes = changes(&lease, Some("02:00:00:00:00:01"), &RoutePlan::for_only_link(&lease));
         let expected = [
             "link set dev eth0 address 02:00:00:00:00:01",
             "link set dev lo up",

@@ -1,4 +1,4 @@
-//! Selects which of a Docker or podman container's labels count, and which of those rules can match.
+//! Selects which of a Docker or podman container's labels the overlay uses, and which of them policy rules can match.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use overlay_wire::policy::{Selector, is_label, project};
 use crate::service_labels::{DOUBT_KEY, GUARD_FIELDS, split};
 
 /// A network or link option with this prefix sets a label, as in `overlay.label.role=web`.
-pub(crate) const OPTION: &str = "overlay.label.";
+pub(crate) const OPTION_PREFIX: &str = "overlay.label.";
 /// Labels with these prefixes belong to an engine or to us, and are not available to rules.
-const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
+const RESERVED_PREFIXES: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
 /// The prefix of the labels that compose sets, and those with the project and the service.
-const COMPOSE: &str = "com.docker.compose.";
+const COMPOSE_PREFIX: &str = "com.docker.compose.";
 const PROJECT_KEYS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 
 /// Removes the labels inherited from the image. Otherwise the image's author, rather than the person who runs it, could
 /// decide how the policy treats its containers.
-pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTreeMap<String, String>) {
+pub(crate) fn remove_image_labels(labels: &mut BTreeMap<String, String>, image: &BTreeMap<String, String>) {
     let (inherited, own): (BTreeMap<_, _>, _) =
         std::mem::take(labels).into_iter().partition(|(key, value)| image.get(key) == Some(value));
     *labels = own;
     // An image that compose has built repeats the project and the service, whoever runs it.
-    if labels.keys().any(|key| key.starts_with(COMPOSE) && !PROJECT_KEYS.contains(&key.as_str())) {
+    if labels.keys().any(|key| key.starts_with(COMPOSE_PREFIX) && !PROJECT_KEYS.contains(&key.as_str())) {
         labels.extend(PROJECT_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), inherited.get(*key)?.clone()))));
     }
 
@@ -35,7 +35,7 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
 }
 
 /// Whether a label can mean something to the overlay: to a rule, or as a service.
-pub(crate) fn counts(key: &str) -> bool {
+pub(crate) fn is_relevant(key: &str) -> bool {
     key.starts_with(crate::service_labels::PREFIX) || !is_reserved(key)
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn of_project(container: &BTreeMap<String, String>) -> LabelSet {
 }
 
 /// The keys of the labels that the rule language cannot express, as text for a log; `None` if there are none.
-pub(crate) fn unnameable(container: &BTreeMap<String, String>) -> Option<String> {
+pub(crate) fn inexpressible_keys(container: &BTreeMap<String, String>) -> Option<String> {
     let is_odd = |(key, value): &(&String, &String)| !(is_reserved(key) || is_label(key) && is_label(value));
     let shown = |(key, _): (&String, _)| key.chars().take(64).flat_map(char::escape_debug).collect();
     let keys: Vec<String> = container.iter().filter(is_odd).map(shown).collect();
@@ -55,7 +55,7 @@ pub(crate) fn unnameable(container: &BTreeMap<String, String>) -> Option<String>
 }
 
 fn is_reserved(key: &str) -> bool {
-    RESERVED.iter().any(|reserved| key.starts_with(reserved))
+    RESERVED_PREFIXES.iter().any(|reserved| key.starts_with(reserved))
 }
 
 /// Returns the labels that rules can match: those from the driver's options, the container's own that a rule can name, and its project.
@@ -96,7 +96,7 @@ mod tests {
         let built = map(&[(PROJECT_KEYS[0], "shop"), (PROJECT_KEYS[1], "web"), ("com.docker.compose.version", "2")]);
         let seen = |more: &[(&str, &str)]| {
             let mut labels = BTreeMap::from_iter(built.clone().into_iter().chain(map(more)));
-            leave_out_image(&mut labels, &built);
+            remove_image_labels(&mut labels, &built);
             for_rules(&LabelSet::new(), &labels).0
         };
 

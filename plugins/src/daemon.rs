@@ -53,8 +53,8 @@ impl DaemonSession {
     }
 
     fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, ControlError> {
-        let interval = self.timeouts.left().clamp(POLL_INTERVAL / 5, POLL_INTERVAL);
-        let answer = self.client.call_while(request, interval, || self.timeouts.wait_on(&self.socket));
+        let interval = self.timeouts.remaining().clamp(POLL_INTERVAL / 5, POLL_INTERVAL);
+        let answer = self.client.call_while(request, interval, || self.timeouts.check_alive(&self.socket));
         match &answer {
             Ok(_) | Err(ControlError::Api(_)) => self.timeouts.note_alive(),
             // A late answer would be taken for that of the next call.

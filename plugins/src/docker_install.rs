@@ -93,7 +93,7 @@ impl DockerInstall {
             };
             changes.push(format!("{service} is off"));
         }
-        if firewall::withdraw() > 0 {
+        if firewall::remove_rules() > 0 {
             changes.push("the rules in iptables' FORWARD chain are removed".to_owned());
         }
         Ok(changes)

@@ -1,5 +1,6 @@
 //! Finds the labels with which Traefik or caddy-docker-proxy would guard a container. They have no effect here, so `status` warns.
 //!
+//! A *guard* keeps some clients out, for example by a login or by their address.
 //! Middleware that is defined elsewhere counts as a guard, because its name proves nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::service::claim::{FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
 /// The kinds of Traefik's middleware that keep nobody out.
-const HARMLESS: [&str; 14] = [
+const HARMLESS_MIDDLEWARE: [&str; 14] = [
     "addprefix",
     "circuitbreaker",
     "compress",
@@ -38,7 +39,7 @@ const CADDY_GUARDS: [&str; 9] = [
     "remote_ip",
 ];
 /// The most characters of the list.
-const MAX_SHOWN: usize = 100;
+const MAX_SHOWN_CHARS: usize = 100;
 
 #[derive(Default)]
 struct FoundGuards<'a> {
@@ -57,7 +58,7 @@ pub(crate) fn summary(labels: &BTreeMap<String, String>) -> Option<(String, Stri
 
     let lists = [(FOREIGN_GUARDS_META, found.guards), (FOREIGN_LIMITS_META, found.limits)];
     let (key, names) = lists.into_iter().find(|(_, names)| !names.is_empty())?;
-    let shown = Vec::from_iter(names).join(", ").escape_debug().take(MAX_SHOWN).collect();
+    let shown = Vec::from_iter(names).join(", ").escape_debug().take(MAX_SHOWN_CHARS).collect();
     Some((key.to_owned(), shown))
 }
 
@@ -94,7 +95,7 @@ impl<'a> FoundGuards<'a> {
                     used.extend(value.split(','));
                 } else if LIMITS.contains(kind) {
                     self.limits.insert(name);
-                } else if !HARMLESS.contains(kind) {
+                } else if !HARMLESS_MIDDLEWARE.contains(kind) {
                     self.guards.insert(name);
                 }
             }

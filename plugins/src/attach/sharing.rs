@@ -138,16 +138,16 @@ impl RoutePlan {
                 found.overlay = [pool, services].concat();
             }
         }
-        Ok(Self::among(lease, &found))
+        Ok(Self::from_existing(lease, &found))
     }
 
     /// The plan for a container's only link.
     #[cfg(test)]
-    pub(super) fn alone(lease: &EndpointLease) -> Self {
-        Self::among(lease, &ExistingState::default())
+    pub(super) fn for_only_link(lease: &EndpointLease) -> Self {
+        Self::from_existing(lease, &ExistingState::default())
     }
 
-    fn among(lease: &EndpointLease, found: &ExistingState) -> Self {
+    fn from_existing(lease: &EndpointLease, found: &ExistingState) -> Self {
         let mut links = found.others.clone();
         links.push(endpoint_of(lease));
         primary::sort(&mut links, &found.networks);

@@ -173,13 +173,13 @@ fn check_ports(
     others: &[EndpointInfo],
 ) -> Result<(), CniError> {
     let mut requested = config.mappings()?;
-    requested.retain(|mapping| known.addresses.iter().any(|address| mapping.fits(*address)));
+    requested.retain(|mapping| known.addresses.iter().any(|address| mapping.has_family_of(*address)));
     if requested.is_empty() {
         return Ok(());
     }
     let mut published = daemon.published().map_err(down)?;
     published.retain(|port| others.iter().chain([known]).any(|link| port.endpoint.as_ref() == Some(&link.name)));
-    let is_missing = |mapping: &&HostPortMapping| !published.iter().any(|port| mapping.is(port));
+    let is_missing = |mapping: &&HostPortMapping| !published.iter().any(|port| mapping.matches(port));
     match requested.iter().find(is_missing) {
         None => Ok(()),
         Some(mapping) => {

@@ -21,17 +21,17 @@ pub(crate) type KeepWaiting = Arc<dyn Fn() -> bool + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct DaemonTimeouts {
     /// How long the daemon may give no sign of life.
-    silence: Duration,
-    heard: Arc<Mutex<Instant>>,
-    end: Instant,
+    max_silence: Duration,
+    last_alive: Arc<Mutex<Instant>>,
+    deadline: Instant,
     keep_waiting: Option<KeepWaiting>,
 }
 
 impl DaemonTimeouts {
     /// Starts the clock.
-    pub(crate) fn new(silence: Duration) -> Self {
+    pub(crate) fn new(max_silence: Duration) -> Self {
         let now = Instant::now();
-        Self { silence, heard: Arc::new(Mutex::new(now)), end: now + LONGEST_WAIT, keep_waiting: None }
+        Self { max_silence, last_alive: Arc::new(Mutex::new(now)), deadline: now + LONGEST_WAIT, keep_waiting: None }
     }
 
     /// Asks `keep_waiting` before giving up.
@@ -41,30 +41,30 @@ impl DaemonTimeouts {
 
     /// The limits of a first step, which leaves half of the silence for the rest.
     pub(crate) fn half(&self) -> Self {
-        Self { silence: self.silence / 2, ..self.clone() }
+        Self { max_silence: self.max_silence / 2, ..self.clone() }
     }
 
     /// Notes a sign of life.
     pub(super) fn note_alive(&self) {
-        *self.heard.lock() = Instant::now();
+        *self.last_alive.lock() = Instant::now();
     }
 
     /// The time left until the silence timeout.
-    pub(super) fn left(&self) -> Duration {
-        self.silence.saturating_sub(self.heard.lock().elapsed())
+    pub(super) fn remaining(&self) -> Duration {
+        self.max_silence.saturating_sub(self.last_alive.lock().elapsed())
     }
 
     /// Looks for a sign of life of the daemon at `socket`.
     ///
     /// # Errors
     /// When it is time to give up.
-    pub(crate) fn wait_on(&self, socket: &Path) -> Result<(), ControlError> {
-        if is_alive(socket, self.left().clamp(Duration::from_millis(1), POLL_INTERVAL)) {
+    pub(crate) fn check_alive(&self, socket: &Path) -> Result<(), ControlError> {
+        if is_alive(socket, self.remaining().clamp(Duration::from_millis(1), POLL_INTERVAL)) {
             self.note_alive();
         }
         let error = match () {
-            () if self.left().is_zero() => ControlError::Timeout(self.silence),
-            () if Instant::now() >= self.end => ControlError::Timeout(LONGEST_WAIT),
+            () if self.remaining().is_zero() => ControlError::Timeout(self.max_silence),
+            () if Instant::now() >= self.deadline => ControlError::Timeout(LONGEST_WAIT),
             () => return Ok(()),
         };
         if self.keep_waiting.as_ref().is_some_and(|keep_waiting| keep_waiting()) {

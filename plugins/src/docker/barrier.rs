@@ -4,7 +4,8 @@
 //! Shortly before dockerd asks for a container's address, it opens a file of that container: its *barrier file*. fanotify(7) delays that
 //! `open` while another container of the network has passed the barrier and is not served yet. Only stopped containers are watched.
 //!
-//! dockerd also opens these files when it inspects or unmounts a container. The permit for that ends once dockerd has unlocked the container.
+//! dockerd also opens these files when it inspects or unmounts a container. A container that has passed has a *permit*.
+//! In those cases it ends once dockerd has unlocked the container.
 //! Nothing is ever denied, a permit holds others up only for a limited time, and if the plugin dies, the kernel lets everybody go.
 
 mod queue;
@@ -24,7 +25,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::Dockerd;
-use queue::{ANY_NETWORK, BarrierQueue, includes};
+use queue::{ANY_NETWORK, BarrierQueue, may_join};
 
 /// The longest wait for a container that has passed the barrier, while dockerd makes no call.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +54,7 @@ pub(super) struct WatchedContainer {
 #[derive(Debug, Default)]
 pub(super) struct ContainerBarrier {
     /// Absent until the plugin serves, and if the kernel refuses it.
-    group: OnceLock<Fanotify>,
+    fanotify: OnceLock<Fanotify>,
     inner: Mutex<BarrierState>,
     has_waiting: Condvar,
 }
@@ -65,7 +66,7 @@ struct BarrierState {
     queue: BarrierQueue<FanotifyEvent>,
     phase: DockerdPhase,
     /// The number of dockerd's calls that are being answered.
-    calls: usize,
+    active_calls: usize,
     /// Since when there has been one.
     busy_since: Option<Instant>,
 }
@@ -75,7 +76,7 @@ struct BarrierState {
 pub(super) enum DockerdPhase {
     /// It starts no containers, but may be cleaning up after an earlier run.
     #[default]
-    Away,
+    Down,
     /// It has called the plugin, and starts its containers without answering queries.
     Starting,
     /// Its stream of events is open.
@@ -94,13 +95,13 @@ impl BarrierFile {
         folder
     }
 
-    fn mark(&self, group: &Fanotify, change: MarkFlags) -> nix::Result<()> {
+    fn mark(&self, fanotify: &Fanotify, change: MarkFlags) -> nix::Result<()> {
         let (path, mask) = match self {
             Self::Layer(folder) => (folder.join("lower"), MaskFlags::FAN_OPEN_PERM),
             // A new container has no files yet.
             Self::Hosts(folder) => (folder.clone(), MaskFlags::FAN_OPEN_PERM | MaskFlags::FAN_EVENT_ON_CHILD),
         };
-        group.mark(change, mask, AT_FDCWD, Some(&path))
+        fanotify.mark(change, mask, AT_FDCWD, Some(&path))
     }
 }
 
@@ -108,14 +109,14 @@ impl ContainerBarrier {
     /// Asks the kernel for the right to delay `open`. Without it, nothing is watched.
     pub(super) fn open(&self) -> io::Result<()> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC;
-        let group = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
-        self.group.get_or_init(|| group);
+        let fanotify = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
+        self.fanotify.get_or_init(|| fanotify);
         Ok(())
     }
 
     /// Replaces the watched containers, except the new ones. One whose barrier file cannot be marked is left out.
     pub(super) fn watch(&self, mut desired: BTreeMap<String, WatchedContainer>) {
-        let Some(group) = self.group.get() else { return };
+        let Some(fanotify) = self.fanotify.get() else { return };
         let watched = &mut self.inner.lock().watched;
         desired.extend(watched.iter().filter(|(_, one)| one.is_new()).map(|(id, one)| (id.clone(), one.clone())));
 
@@ -124,26 +125,27 @@ impl ContainerBarrier {
         };
         for (_, ended) in watched.iter().filter(|(id, one)| !has_same_file(&desired, id, one)) {
             // The mark of a removed container is gone already.
-            let _ = ended.file.mark(group, MarkFlags::FAN_MARK_REMOVE);
+            let _ = ended.file.mark(fanotify, MarkFlags::FAN_MARK_REMOVE);
         }
-        desired
-            .retain(|id, one| has_same_file(watched, id, one) || one.file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok());
+        desired.retain(|id, one| {
+            has_same_file(watched, id, one) || one.file.mark(fanotify, MarkFlags::FAN_MARK_ADD).is_ok()
+        });
         *watched = desired;
     }
 
-    /// Watches a new container, which counts as being in every network until [`Self::settle`].
-    pub(super) fn expect(&self, container: &str, file: BarrierFile) {
+    /// Watches a new container, which counts as being in every network until [`Self::set_networks`].
+    pub(super) fn watch_new(&self, container: &str, file: BarrierFile) {
         let mut inner = self.inner.lock();
-        if self.group.get().is_some_and(|group| file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
+        if self.fanotify.get().is_some_and(|fanotify| file.mark(fanotify, MarkFlags::FAN_MARK_ADD).is_ok()) {
             let networks = BTreeSet::from([ANY_NETWORK.to_owned()]);
             inner.watched.insert(container.to_owned(), WatchedContainer { file, networks });
         }
     }
 
-    /// Tells the networks of a new container.
-    pub(super) fn settle(&self, container: &str, networks: BTreeSet<String>) {
+    /// Sets the networks of a new container.
+    pub(super) fn set_networks(&self, container: &str, networks: BTreeSet<String>) {
         let mut inner = self.inner.lock();
-        inner.queue.narrow(container, &networks);
+        inner.queue.set_networks(container, &networks);
         if let Some(watched) = inner.watched.get_mut(container) {
             watched.networks = networks;
         }
@@ -153,14 +155,14 @@ impl ContainerBarrier {
     /// Whether a container cannot be asking for an address in a network, because it has not passed the barrier.
     pub(super) fn holds_back(&self, container: &str, network: &str) -> bool {
         let inner = self.inner.lock();
-        let is_watched = inner.watched.get(container).is_some_and(|watched| includes(&watched.networks, network));
-        is_watched && inner.phase != DockerdPhase::Away && !inner.queue.has_passed(container, network)
+        let is_watched = inner.watched.get(container).is_some_and(|watched| may_join(&watched.networks, network));
+        is_watched && inner.phase != DockerdPhase::Down && !inner.queue.has_passed(container, network)
     }
 
     /// Notes that a container has its endpoint in a network, and lets the next one through.
-    pub(super) fn served(&self, container: &str, network: &str) {
+    pub(super) fn note_served(&self, container: &str, network: &str) {
         let mut inner = self.inner.lock();
-        inner.queue.served(container, network);
+        inner.queue.note_served(container, network);
         self.admit(&mut inner);
     }
 
@@ -172,17 +174,17 @@ impl ContainerBarrier {
     }
 
     /// Answers a call of dockerd. No permit runs out meanwhile.
-    pub(super) fn during<T>(&self, answer: impl FnOnce() -> T) -> T {
+    pub(super) fn while_answering<T>(&self, answer: impl FnOnce() -> T) -> T {
         let mut inner = self.inner.lock();
-        inner.calls += 1;
+        inner.active_calls += 1;
         inner.busy_since.get_or_insert_with(Instant::now);
         drop(inner);
 
         let answered = answer();
         let mut inner = self.inner.lock();
         inner.renew_permits();
-        inner.calls -= 1;
-        inner.busy_since = inner.busy_since.filter(|_| inner.calls > 0);
+        inner.active_calls -= 1;
+        inner.busy_since = inner.busy_since.filter(|_| inner.active_calls > 0);
         answered
     }
 
@@ -204,19 +206,19 @@ impl ContainerBarrier {
     }
 
     /// Notes that the stream of events has ended, and lets everybody go. A starting dockerd has no such stream yet.
-    pub(super) fn note_silence(&self) {
+    pub(super) fn note_events_ended(&self) {
         let mut inner = self.inner.lock();
         if inner.phase == DockerdPhase::Running {
-            inner.phase = DockerdPhase::Away;
+            inner.phase = DockerdPhase::Down;
             inner.queue.clear().iter().for_each(|event| self.allow(event));
         }
     }
 
     /// Answers the kernel. Runs forever, and never waits for dockerd.
     pub(super) fn run(&self) {
-        let Some(group) = self.group.get() else { return };
+        let Some(fanotify) = self.fanotify.get() else { return };
         loop {
-            match group.read_events() {
+            match fanotify.read_events() {
                 Ok(events) => events.into_iter().for_each(|event| self.handle(event)),
                 Err(error) => {
                     eprintln!("a starting container was not noticed: {error}");
@@ -229,7 +231,7 @@ impl ContainerBarrier {
     fn handle(&self, event: FanotifyEvent) {
         let path = event.fd().and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
         let mut inner = self.inner.lock();
-        match path.filter(|_| inner.phase != DockerdPhase::Away).and_then(|path| inner.container_of_file(&path)) {
+        match path.filter(|_| inner.phase != DockerdPhase::Down).and_then(|path| inner.container_of_file(&path)) {
             Some((container, networks)) => {
                 inner.queue.arrive(container, networks, event, Instant::now());
                 self.admit(&mut inner);
@@ -243,7 +245,7 @@ impl ContainerBarrier {
         loop {
             let mut inner = self.inner.lock();
             self.admit(&mut inner);
-            let obstacles = inner.queue.obstacles(Instant::now());
+            let obstacles = inner.queue.blocking_permits(Instant::now());
             if obstacles.is_empty() {
                 self.has_waiting.wait(&mut inner);
                 continue;
@@ -279,9 +281,9 @@ impl ContainerBarrier {
     }
 
     fn allow(&self, event: &FanotifyEvent) {
-        if let (Some(group), Some(file)) = (self.group.get(), event.fd()) {
+        if let (Some(fanotify), Some(file)) = (self.fanotify.get(), event.fd()) {
             // It fails if the process was killed while it waited.
-            let _ = group.write_response(FanotifyResponse::new(file, Response::FAN_ALLOW));
+            let _ = fanotify.write_response(FanotifyResponse::new(file, Response::FAN_ALLOW));
         }
     }
 }

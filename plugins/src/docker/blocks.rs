@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use super::dockerd::DockerContainer;
 use super::driver::DockerDriver;
 use super::message::EndpointCall;
-use super::primary::elsewhere;
+use super::primary::remote_prefixes;
 use super::state::{EndpointRecord, PluginState};
 use crate::daemon::DaemonSession;
 
@@ -44,7 +44,7 @@ impl DockerDriver {
             blocks_of(&network, Some(&name))?;
         }
 
-        let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
+        let others = splits.map(|splits| remote_prefixes(&book.pool, &book.own, splits)).unwrap_or_default();
         let mut blocks = blocks_of(&call.network, request.network.as_deref())?;
         self.sandboxes.remove_conflicting_routes(&call.sandbox_key, &request.addresses, &blocks);
 
@@ -63,13 +63,13 @@ impl PluginState {
         // The inventory would not do, because dockerd has no event for connecting a stopped container.
         let Some(container) = container else { return true };
         let planned = self.networks.iter().filter(|(id, one)| !one.deleted && container.priority_in(id, one).is_some());
-        planned.count() > 1 + self.siblings(&call.endpoint, &call.sandbox_key).count()
+        planned.count() > 1 + self.other_endpoints(&call.endpoint, &call.sandbox_key).count()
     }
 
     /// The other Docker networks that the container has joined, each with its name in the cluster.
     fn sibling_networks(&self, call: &EndpointCall) -> Vec<(String, String)> {
         let named =
             |one: &EndpointRecord| Some((one.network.clone(), self.network(&one.network)?.cluster.name()?.to_owned()));
-        self.siblings(&call.endpoint, &call.sandbox_key).filter_map(|(_, one)| named(one)).collect()
+        self.other_endpoints(&call.endpoint, &call.sandbox_key).filter_map(|(_, one)| named(one)).collect()
     }
 }

@@ -14,7 +14,7 @@ use super::images::read_image;
 use super::inventory_entry::identity_of;
 use super::state::NetworkRecord;
 use super::store::is_id;
-use crate::container_labels::{counts, for_rules, leave_out_image, of_project};
+use crate::container_labels::{for_rules, is_relevant, of_project, remove_image_labels};
 use crate::service_labels;
 
 /// The shortest prefix of a network's id that is accepted in its place.
@@ -32,7 +32,7 @@ impl DockerDriver {
         let Some((mut container, image)) = read_list(&self.dockerd.get(&path, timeout)?, name)? else {
             return Ok(None);
         };
-        let has_own = container.labels.iter().flatten().any(|(key, _)| counts(key));
+        let has_own = container.labels.iter().flatten().any(|(key, _)| is_relevant(key));
         if has_own || container.labels.as_ref().is_some_and(|labels| !of_project(labels).is_empty()) {
             let brought = self.image_labels(&image, end.saturating_duration_since(Instant::now()))?;
             // A lost image does not make a project's labels unknown.
@@ -53,7 +53,7 @@ impl DockerContainer {
     /// Removes the labels inherited from the image. Without the image's, the container's own are unknown.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
         match (&mut self.labels, brought) {
-            (Some(labels), Some(brought)) => leave_out_image(labels, brought),
+            (Some(labels), Some(brought)) => remove_image_labels(labels, brought),
             _ => self.labels = None,
         }
     }

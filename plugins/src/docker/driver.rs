@@ -22,9 +22,9 @@ use crate::daemon::timeouts::DaemonTimeouts;
 use crate::daemon::{BUDGET, DaemonSession};
 
 /// The prefix of the owner of everything created for Docker.
-pub(super) const OWNER: &str = "docker/";
+pub(super) const OWNER_PREFIX: &str = "docker/";
 /// The address space of pools that are ours.
-pub(super) const SPACE: &str = "overlayd";
+pub(super) const ADDRESS_SPACE: &str = "overlayd";
 /// The longest wait for a silent daemon while dockerd is starting, counted from the first silence.
 pub(super) const BOOT_WAIT: Duration = Duration::from_secs(120);
 /// How long to wait for a daemon that is still starting.
@@ -57,27 +57,27 @@ pub struct DockerDriver {
     socket: PathBuf,
     pub(super) state: Mutex<PluginState>,
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
-    pub(super) flushing: Mutex<()>,
+    pub(super) flush_lock: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
     pub(super) sandboxes: SandboxTable,
     /// It may be used while `state` is locked.
     pub(super) barrier: ContainerBarrier,
     /// Whether a container has started or ended since their labels were last inspected.
-    pub(super) has_other_containers: AtomicBool,
+    pub(super) have_containers_changed: AtomicBool,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
     boot_wait_began: Arc<Mutex<Option<Instant>>>,
     /// The endpoints whose container may have become fit or unfit since the last report to the daemon.
     pub(super) stale_fitness: Mutex<BTreeSet<String>>,
     /// Whether a container may be down because a call was refused.
     pub(super) has_refused: AtomicBool,
-    /// Whether a lookup of names has been requested; `name_soon` signals the request.
-    pub(super) unnamed: Mutex<bool>,
-    pub(super) name_soon: Condvar,
-    /// The containers to read again; `refresh_soon` signals a new one.
+    /// Whether a lookup of names has been requested; `wake_name_lookup` signals the request.
+    pub(super) needs_name_lookup: Mutex<bool>,
+    pub(super) wake_name_lookup: Condvar,
+    /// The containers to read again; `wake_inventory` signals a new one.
     pub(super) stale_inventory: Mutex<BTreeSet<StalePart>>,
-    pub(super) refresh_soon: Condvar,
+    pub(super) wake_inventory: Condvar,
     /// The time until which dockerd is not queried while it is itself waiting for an answer.
-    pub(super) silent_until: Mutex<Option<Instant>>,
+    pub(super) skip_queries_until: Mutex<Option<Instant>>,
 }
 
 impl DockerDriver {
@@ -89,19 +89,19 @@ impl DockerDriver {
         Ok(Self {
             socket: socket.to_owned(),
             state: Mutex::new(PluginState::open(state_dir)?),
-            flushing: Mutex::new(()),
+            flush_lock: Mutex::new(()),
             dockerd: Arc::new(dockerd),
             sandboxes: SandboxTable::default(),
             barrier: ContainerBarrier::default(),
-            has_other_containers: AtomicBool::new(true),
+            have_containers_changed: AtomicBool::new(true),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
             has_refused: AtomicBool::new(true),
-            unnamed: Mutex::new(false),
-            name_soon: Condvar::new(),
+            needs_name_lookup: Mutex::new(false),
+            wake_name_lookup: Condvar::new(),
             stale_inventory: Mutex::default(),
-            refresh_soon: Condvar::new(),
-            silent_until: Mutex::new(None),
+            wake_inventory: Condvar::new(),
+            skip_queries_until: Mutex::new(None),
         })
     }
 
@@ -120,10 +120,10 @@ impl DockerDriver {
     /// The lock for flushing pending releases; `None` if the deadline passes first.
     pub(super) fn lock_pending(&self, deadline: &CallDeadline) -> Option<MutexGuard<'_, ()>> {
         loop {
-            if let Some(guard) = self.flushing.try_lock_for(RETRY_INTERVAL) {
+            if let Some(guard) = self.flush_lock.try_lock_for(RETRY_INTERVAL) {
                 return Some(guard);
             }
-            deadline.timeouts.wait_on(&self.socket).ok()?;
+            deadline.timeouts.check_alive(&self.socket).ok()?;
         }
     }
 
@@ -144,7 +144,7 @@ impl DockerDriver {
     pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, CallRefusal> {
         let call = DockerCall::read(path, body)?;
         self.barrier
-            .during(|| self.dispatch(call, &self.deadline()))
+            .while_answering(|| self.dispatch(call, &self.deadline()))
             .inspect_err(|_| self.has_refused.store(true, Relaxed))
     }
 
@@ -163,7 +163,7 @@ impl DockerDriver {
                 Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false }))
             }
             DockerCall::AddressSpaces => {
-                Ok(json!({ "LocalDefaultAddressSpace": SPACE, "GlobalDefaultAddressSpace": "overlayd-global" }))
+                Ok(json!({ "LocalDefaultAddressSpace": ADDRESS_SPACE, "GlobalDefaultAddressSpace": "overlayd-global" }))
             }
             DockerCall::RequestPool(request) => self.request_pool(&request, deadline),
             DockerCall::ReleasePool(request) => self.release_pool(&request),

@@ -101,14 +101,14 @@ impl DockerDriver {
                     eprintln!("an event of dockerd had no effect: {error}");
                 }
             });
-            self.barrier.note_silence();
+            self.barrier.note_events_ended();
             std::thread::sleep(RECONNECT_DELAY);
         }
     }
 
     fn act_on(&self, event: DockerEvent) -> io::Result<()> {
         match event {
-            DockerEvent::StartedOrEnded => self.has_other_containers.store(true, Relaxed),
+            DockerEvent::StartedOrEnded => self.have_containers_changed.store(true, Relaxed),
             DockerEvent::Renamed(container) => {
                 let mut state = self.state.lock();
                 let its =
@@ -122,15 +122,15 @@ impl DockerDriver {
             }
             DockerEvent::Changed(container) => self.request_inventory_refresh(StalePart::One(container)),
             DockerEvent::Connected => {
-                *self.silent_until.lock() = None;
+                *self.skip_queries_until.lock() = None;
                 self.barrier.note_running();
                 self.dockerd.forget_layout();
                 self.request_inventory_refresh(StalePart::All);
-                self.has_other_containers.store(true, Relaxed);
+                self.have_containers_changed.store(true, Relaxed);
                 self.refresh_fitness(|_| true);
                 self.remember_images()?;
             }
-            DockerEvent::Created(container) => self.expect(container)?,
+            DockerEvent::Created(container) => self.watch_new_container(container)?,
             DockerEvent::Signalled(container, signal) => self.drain(&container, &signal),
             DockerEvent::Fitness(container) => self.refresh_fitness(|id| id == container),
         }

@@ -37,17 +37,17 @@ pub(super) fn set_device(name: &str) {
 pub(super) fn start_rule_checks() {
     loop {
         let checked = DEVICE.lock().clone();
-        admit();
+        ensure_rules();
         DEVICE_SET.wait_while_for(&mut DEVICE.lock(), |device| *device == checked, CHECK_INTERVAL);
     }
 }
 
 /// Checks the rules now, without blocking the caller.
-pub(super) fn admit_soon() {
-    let _ = std::thread::Builder::new().name("firewall".into()).spawn(admit);
+pub(super) fn ensure_rules_soon() {
+    let _ = std::thread::Builder::new().name("firewall".into()).spawn(ensure_rules);
 }
 
-fn admit() {
+fn ensure_rules() {
     let _alone = UPDATE_LOCK.lock();
     let device = DEVICE.lock().clone();
     if device.is_empty() {
@@ -56,7 +56,7 @@ fn admit() {
     for program in PROGRAMS {
         // Without the chain, Docker has no rules here.
         let Some(listing) = list(program).filter(|listing| listing.contains(USER_CHAIN)) else { continue };
-        let commands = repairs(&listing, &device);
+        let commands = repair_commands(&listing, &device);
         if !commands.iter().all(|args| run(program, args)) {
             continue;
         }
@@ -66,25 +66,25 @@ fn admit() {
 
         remove(program, &listing, USER_CHAIN);
         // The daemon's rules, from before the plugin had its own, would stay in front of later bans.
-        for passing in passing(&device).iter().filter(|_| listing.contains(DAEMON_SUFFIX[3])) {
-            run(program, &[&["-D", CHAIN], &passing[..], &DAEMON_SUFFIX].concat());
+        for matches_to_accept in matches_to_accept(&device).iter().filter(|_| listing.contains(DAEMON_SUFFIX[3])) {
+            run(program, &[&["-D", CHAIN], &matches_to_accept[..], &DAEMON_SUFFIX].concat());
         }
     }
 }
 
 /// The commands that put our rules behind all others, or before the first that drops everything. A rule is added before its misplaced
 /// copy is deleted, so that no packet is lost.
-fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
+fn repair_commands(listing: &str, device: &str) -> Vec<Vec<String>> {
     let rules = rules(listing, CHAIN);
-    let end = rules.iter().position(|rule| refuses_the_rest(rule, listing)).unwrap_or(rules.len());
+    let end = rules.iter().position(|rule| drops_everything(rule, listing)).unwrap_or(rules.len());
     let first_ours = rules[..end].iter().rposition(|rule| !is_of_overlay(rule)).map_or(0, |at| at + 1);
 
     let owned = |parts: &[&[&str]]| parts.concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
     let number = (end + 1).to_string();
     let mut additions = Vec::new();
     let mut deletions = Vec::new();
-    for passing in passing(device) {
-        let desired = [&[CHAIN][..], &passing[..], &RULE_SUFFIX[..]].concat();
+    for matches_to_accept in matches_to_accept(device) {
+        let desired = [&[CHAIN][..], &matches_to_accept[..], &RULE_SUFFIX[..]].concat();
         if !rules[first_ours..end].contains(&desired) {
             additions.push(owned(&[&["-I", CHAIN, &number], &desired[1..]]));
         }
@@ -96,7 +96,7 @@ fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
 }
 
 /// Whether a rule drops everything, by itself or in a chain such as `LOGDROP`. A chain with bans must come first.
-fn refuses_the_rest(rule: &[&str], listing: &str) -> bool {
+fn drops_everything(rule: &[&str], listing: &str) -> bool {
     let drops_all = |rule: &[&str]| matches!(unconditional_target(rule), Some("DROP" | "REJECT"));
     let chain = unconditional_target(rule).filter(|target| !target.starts_with("DOCKER"));
     let further = chain.map(|chain| rules(listing, chain)).unwrap_or_default();
@@ -116,12 +116,12 @@ fn is_of_overlay(rule: &[&str]) -> bool {
 
 /// The traffic to accept: to and from the overlay's device, and on the networks' bridges. The daemon's own table blocks
 /// traffic from one bridge to another.
-fn passing(device: &str) -> [Vec<&str>; 3] {
+fn matches_to_accept(device: &str) -> [Vec<&str>; 3] {
     [vec!["-i", device], vec!["-o", device], vec!["-i", "ob+", "-o", "ob+"]]
 }
 
 /// Removes our rules, whatever device name they were created with, and returns how many there were.
-pub(crate) fn withdraw() -> usize {
+pub(crate) fn remove_rules() -> usize {
     let withdraw_from = |program| {
         let listing = list(program).unwrap_or_default();
         remove(program, &listing, CHAIN) + remove(program, &listing, USER_CHAIN)
@@ -166,7 +166,7 @@ mod tests {
         let ours = RULE_SUFFIX.join(" ");
         let listing: String =
             rules.iter().map(|rule| format!("-A FORWARD {}\n", rule.replace("OURS", &ours))).collect();
-        repairs(&(listing + "-A LOGDROP -j LOG\n-A LOGDROP -j DROP\n-A DOCKER-USER -j DROP\n"), "ov0")
+        repair_commands(&(listing + "-A LOGDROP -j LOG\n-A LOGDROP -j DROP\n-A DOCKER-USER -j DROP\n"), "ov0")
             .iter()
             .map(|args| args.join(" ").replace(&ours, "OURS"))
             .collect()

@@ -21,7 +21,7 @@ use super::firewall;
 use super::inventory_entry::InventoryEntry;
 use super::refusal::CallRefusal;
 use super::state::NetworkRecord;
-use crate::container_labels::{leave_out_image, of_project};
+use crate::container_labels::{of_project, remove_image_labels};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while the daemon does not answer.
@@ -101,7 +101,8 @@ impl DockerDriver {
     fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
         let status = self.daemon(&CallDeadline::for_attempt())?.relay_status();
         if let Ok(status) = &status {
-            *self.sandboxes.overlay.unjudged.lock() = status.has_domain_rules.then(|| status.unjudged.clone());
+            *self.sandboxes.overlay.unfiltered_addresses.lock() =
+                status.has_domain_rules.then(|| status.unjudged.clone());
         }
         *self.sandboxes.overlay.server.lock() = match &status {
             Ok(status) => status.servers.first().copied().map_or(DaemonDns::Off, DaemonDns::At),
@@ -114,11 +115,11 @@ impl DockerDriver {
     /// Makes one report. `ignored` has the containers whose labels had no effect at the last look.
     fn inspect(&self, ignored: &mut Vec<String>, damage: Option<Problem>) -> Result<(), ControlError> {
         let dns = self.learn_dns_server()?;
-        if self.has_other_containers.swap(false, Relaxed) || !ignored.is_empty() {
+        if self.have_containers_changed.swap(false, Relaxed) || !ignored.is_empty() {
             match self.labelled_outside() {
                 Ok(containers) => *ignored = containers,
                 Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => {
-                    self.has_other_containers.store(true, Relaxed)
+                    self.have_containers_changed.store(true, Relaxed)
                 }
                 // dockerd is down, and its return is an event.
                 Err(_) => ignored.clear(),
@@ -292,7 +293,7 @@ impl DockerDriver {
                 continue;
             }
             let image = self.image_labels(container["ImageID"].as_str().unwrap_or_default(), BACKGROUND_TIMEOUT)?;
-            leave_out_image(&mut labels, &image.unwrap_or_default());
+            remove_image_labels(&mut labels, &image.unwrap_or_default());
             if let Some(name) = container["Names"][0].as_str().filter(|_| !labels.is_empty()) {
                 names.push(name.trim_start_matches('/').to_owned());
             }

@@ -26,7 +26,7 @@ const RELEASE_WITH_NAMES: u32 = 29;
 impl DockerDriver {
     pub(super) fn request_inventory_refresh(&self, stale: StalePart) {
         self.stale_inventory.lock().insert(stale);
-        self.refresh_soon.notify_one();
+        self.wake_inventory.notify_one();
     }
 
     /// Keeps the inventory up to date. It has a thread of its own, because dockerd is slow to answer about a container that is starting.
@@ -38,7 +38,7 @@ impl DockerDriver {
             if pending.is_empty() {
                 pending.extend(overdue.drain(..));
             }
-            self.refresh_soon.wait_while(&mut pending, |pending| pending.is_empty());
+            self.wake_inventory.wait_while(&mut pending, |pending| pending.is_empty());
             let Some(stale) = pending.pop_first() else { continue };
             drop(pending);
 
@@ -60,10 +60,10 @@ impl DockerDriver {
     }
 
     /// Watches a container that was just created. It may be started at any moment, so there is no time to ask for its networks.
-    pub(super) fn expect(&self, id: String) -> io::Result<()> {
+    pub(super) fn watch_new_container(&self, id: String) -> io::Result<()> {
         let layout = self.dockerd.layout();
         if let Some(barrier_file) = layout.as_ref().ok().and_then(|layout| barrier_file_of(&id, layout)) {
-            self.barrier.expect(&id, barrier_file);
+            self.barrier.watch_new(&id, barrier_file);
         }
         self.request_inventory_refresh(StalePart::New(id));
         layout.map(drop)
@@ -77,8 +77,8 @@ impl DockerDriver {
         let listed = self.record_listed(&format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D"));
 
         let state = self.state.lock();
-        self.barrier.settle(id, state.inventory.get(id).map(|entry| entry.networks.clone()).unwrap_or_default());
-        self.barrier.watch(state.to_watch());
+        self.barrier.set_networks(id, state.inventory.get(id).map(|entry| entry.networks.clone()).unwrap_or_default());
+        self.barrier.watch(state.containers_to_watch());
         drop(state);
         listed.and_then(|_| self.remember_image_of(id))
     }
@@ -108,12 +108,12 @@ impl DockerDriver {
             if state
                 .inventory
                 .get(id)
-                .is_some_and(|entry| state.is_only_in(entry, |it| it.is_of_another(engine.as_deref())))
+                .is_some_and(|entry| state.all_networks_match(entry, |it| it.is_of_another(engine.as_deref())))
             {
                 return Ok(());
             }
             state.inventory.remove(id)?;
-            self.barrier.watch(state.to_watch());
+            self.barrier.watch(state.containers_to_watch());
             self.barrier.forget(id);
             return Ok(());
         };
@@ -137,9 +137,9 @@ impl DockerDriver {
         let changed: Vec<_> = entries.filter(|(id, entry)| entry.as_ref() != state.inventory.get(id)).collect();
 
         // Watching comes before the wait for the disk.
-        let mut watched = state.to_watch();
-        let attached = state.attached(None);
-        for (id, entry) in changed.iter().filter(|(id, _)| !attached.contains(id)) {
+        let mut watched = state.containers_to_watch();
+        let attached_containers = state.attached_containers(None);
+        for (id, entry) in changed.iter().filter(|(id, _)| !attached_containers.contains(id)) {
             watched.remove(*id);
             watched.extend(entry.as_ref().and_then(InventoryEntry::watched).map(|one| ((*id).to_owned(), one)));
         }
@@ -191,19 +191,23 @@ impl PluginState {
     }
 
     /// Whether a container has networks, and all of them are of one kind.
-    pub(super) fn is_only_in(&self, entry: &InventoryEntry, is_of_kind: impl Fn(&NetworkRecord) -> bool) -> bool {
+    pub(super) fn all_networks_match(
+        &self,
+        entry: &InventoryEntry,
+        is_of_kind: impl Fn(&NetworkRecord) -> bool,
+    ) -> bool {
         !entry.networks.is_empty() && entry.networks.iter().all(|id| self.network(id).is_some_and(&is_of_kind))
     }
 
     /// The containers that would ask for addresses if they were started.
-    pub(super) fn to_watch(&self) -> BTreeMap<String, WatchedContainer> {
-        let attached = self.attached(None);
-        let stopped = self.inventory.iter().filter(|(id, _)| !attached.contains(id.as_str()));
+    pub(super) fn containers_to_watch(&self) -> BTreeMap<String, WatchedContainer> {
+        let attached_containers = self.attached_containers(None);
+        let stopped = self.inventory.iter().filter(|(id, _)| !attached_containers.contains(id.as_str()));
         stopped.filter_map(|(id, entry)| entry.watched().map(|watched| (id.clone(), watched))).collect()
     }
 
     /// The ids of the containers that have an endpoint, in one network or in any.
-    pub(super) fn attached(&self, network: Option<&str>) -> BTreeSet<&str> {
+    pub(super) fn attached_containers(&self, network: Option<&str>) -> BTreeSet<&str> {
         let live = self.endpoints.iter().filter(|(_, one)| !one.deleted && network.is_none_or(|it| it == one.network));
         live.filter_map(|(_, one)| one.container.as_deref().or(one.requester.as_deref())).collect()
     }

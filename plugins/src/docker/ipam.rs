@@ -13,7 +13,7 @@ use overlay_control::api::AddressHold;
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
-use super::driver::{CallDeadline, DockerDriver, OWNER};
+use super::driver::{CallDeadline, DockerDriver, OWNER_PREFIX};
 use super::message::{AddressRequest, PoolRequest};
 use super::primary::halves;
 use super::refusal::CallRefusal;
@@ -29,7 +29,7 @@ const ANY_POOL: &str = "0.0.0.0/0";
 
 /// The owner of the addresses of a pool.
 pub(super) fn owner(pool: &str) -> String {
-    format!("{OWNER}{pool}")
+    format!("{OWNER_PREFIX}{pool}")
 }
 
 /// Formats an address for dockerd as a single host, because the rest of the pool is not on the link.

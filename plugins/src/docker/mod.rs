@@ -93,7 +93,7 @@ pub fn serve(paths: &PluginPaths) -> io::Result<std::convert::Infallible> {
     std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(feed_watchdog()))?;
 
     match driver.barrier.open() {
-        Ok(()) => driver.barrier.watch(driver.state.lock().to_watch()),
+        Ok(()) => driver.barrier.watch(driver.state.lock().containers_to_watch()),
         Err(error) => eprintln!("containers that start together may get new addresses; fanotify is refused: {error}"),
     }
 

@@ -16,7 +16,7 @@ use super::driver::{CallDeadline, DockerDriver, endpoint_name};
 use super::events::DEFAULT_STOP_SIGNAL;
 use super::refusal::CallRefusal;
 use super::state::{EndpointRecord, PluginState};
-use crate::container_labels::{for_rules, unnameable};
+use crate::container_labels::{for_rules, inexpressible_keys};
 use crate::daemon::DaemonSession;
 use crate::dns_names::partition;
 use crate::implied_service::ServiceDefaults;
@@ -49,14 +49,14 @@ impl DockerDriver {
                 eprintln!("{error}");
             }
             let containers = containers.unwrap_or(false);
-            let mut waiting = self.unnamed.lock();
+            let mut waiting = self.needs_name_lookup.lock();
             if networks && containers && !*waiting {
-                self.name_soon.wait(&mut waiting);
+                self.wake_name_lookup.wait(&mut waiting);
                 failures = 0;
             } else if !*waiting {
                 let pause = if failures < MAX_FAST_RETRIES { RETRY_INTERVAL } else { SLOW_RETRY_INTERVAL };
                 failures += 1;
-                self.name_soon.wait_for(&mut waiting, pause);
+                self.wake_name_lookup.wait_for(&mut waiting, pause);
             }
             *waiting = false;
         }
@@ -64,8 +64,8 @@ impl DockerDriver {
 
     /// Triggers a lookup of names now.
     pub(super) fn request_name_lookup(&self) {
-        *self.unnamed.lock() = true;
-        self.name_soon.notify_one();
+        *self.needs_name_lookup.lock() = true;
+        self.wake_name_lookup.notify_one();
     }
 
     /// Whether every container has all its names.
@@ -136,7 +136,7 @@ impl DockerDriver {
 
     /// Asks dockerd while it is itself waiting for the plugin. `ask` is given the timeout.
     pub(super) fn ask_briefly<T>(&self, ask: impl FnOnce(Duration) -> io::Result<T>) -> Option<T> {
-        let mut silent = self.silent_until.lock();
+        let mut silent = self.skip_queries_until.lock();
         if silent.is_some_and(|until| Instant::now() < until) {
             return None;
         }
@@ -145,7 +145,7 @@ impl DockerDriver {
         let answer = ask(JOIN_QUERY_TIMEOUT).inspect_err(|error| {
             eprintln!("the labels of starting containers will be reported later: {error}");
             // While dockerd is starting it answers nothing until its containers run, so each of them would wait.
-            *self.silent_until.lock() = Some(Instant::now() + JOIN_QUERY_BACKOFF);
+            *self.skip_queries_until.lock() = Some(Instant::now() + JOIN_QUERY_BACKOFF);
         });
         answer.ok()
     }
@@ -154,10 +154,10 @@ impl DockerDriver {
     pub(super) fn adopt(&self, endpoint: &str, container: DockerContainer) -> io::Result<()> {
         let mut state = self.state.lock();
         if let Some(known) = state.endpoints.get(endpoint) {
-            self.barrier.served(&container.id, &known.network);
+            self.barrier.note_served(&container.id, &known.network);
         }
         state.set_container(endpoint, container)?;
-        self.barrier.watch(state.to_watch());
+        self.barrier.watch(state.containers_to_watch());
         Ok(())
     }
 
@@ -190,7 +190,7 @@ impl DockerDriver {
             if endpoint.services.is_empty() || !state.is_primary(id) {
                 return Ok(());
             }
-            let serving = state.siblings(id, sandbox).filter(|(_, one)| one.serves);
+            let serving = state.other_endpoints(id, sandbox).filter(|(_, one)| one.serves);
             for other in serving.map(|(other, _)| other.clone()).collect::<Vec<_>>() {
                 state.endpoints.change(&other, |one| one.serves = false)?;
             }
@@ -274,7 +274,7 @@ impl RuleLabels {
             let (labels, reasons) = (endpoint.labels.clone(), vec![why.to_owned()]);
             return Self { labels, omission: OmittedPart::UnknownLabels, reasons };
         };
-        if let Some(keys) = unnameable(own) {
+        if let Some(keys) = inexpressible_keys(own) {
             eprintln!("labels of container {:.SHORT_ID$} that rules cannot name: {keys}", container.id);
         }
         let (labels, reasons) = for_rules(&endpoint.labels, own);

@@ -16,7 +16,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{NETWORK_OPTION, checked};
-use super::driver::{CallDeadline, DockerDriver, OWNER, SPACE, endpoint_name};
+use super::driver::{ADDRESS_SPACE, CallDeadline, DockerDriver, OWNER_PREFIX, endpoint_name};
 use super::firewall;
 use super::message::{
     DockerNetworkRequest, EndpointCall, InterfaceName, JoinResponse, PoolData, PortBinding, StaticRoute,
@@ -103,7 +103,8 @@ pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBindi
 
 /// The labels that an endpoint's options give it.
 fn labels(options: &Map<String, Value>) -> Result<LabelSet, CallRefusal> {
-    let given = options.iter().filter_map(|(key, value)| Some((key.strip_prefix(container_labels::OPTION)?, value)));
+    let given =
+        options.iter().filter_map(|(key, value)| Some((key.strip_prefix(container_labels::OPTION_PREFIX)?, value)));
     let labels: LabelSet =
         given.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
     check_labels(&labels).map_err(|why| CallRefusal::new(format!("overlayd: {why}")))?;
@@ -228,9 +229,9 @@ impl DockerDriver {
             named: false,
         };
         state.endpoints.put(&call.endpoint, endpoint)?;
-        self.barrier.watch(state.to_watch());
+        self.barrier.watch(state.containers_to_watch());
         if let Some(container) = &requester {
-            self.barrier.served(container, &call.network);
+            self.barrier.note_served(container, &call.network);
         }
         // The answer must not repeat values that dockerd supplied.
         let answer = match call.interface.mac_address.as_str() {
@@ -258,7 +259,7 @@ impl DockerDriver {
             let mut state = self.state.lock();
             if let Some(name) = &cluster {
                 let siblings: Vec<&EndpointRecord> =
-                    state.siblings(&call.endpoint, &call.sandbox_key).map(|(_, one)| one).collect();
+                    state.other_endpoints(&call.endpoint, &call.sandbox_key).map(|(_, one)| one).collect();
                 refuse_twice(&state, &siblings, name)?;
             }
             let splits = state.splits_for(&call.endpoint, &call.sandbox_key, reported.as_ref());
@@ -279,7 +280,7 @@ impl DockerDriver {
             netns: call.sandbox_key.clone(),
             addresses: endpoint.addresses,
             every_family: false,
-            owner: Some(format!("{OWNER}{}", call.network)),
+            owner: Some(format!("{OWNER_PREFIX}{}", call.network)),
             network: cluster.clone(),
             labels,
             labels_awaited: found.as_ref().is_none_or(|found| found.omission == OmittedPart::UnknownLabels),
@@ -333,7 +334,7 @@ impl DockerDriver {
     pub(super) fn forget_endpoint(&self, state: &mut PluginState, id: &str) {
         state.note_owner(id);
         state.endpoints.change_anyway(id, |endpoint| endpoint.deleted = true);
-        self.barrier.watch(state.to_watch());
+        self.barrier.watch(state.containers_to_watch());
     }
 
     pub(super) fn known(&self, call: &EndpointCall) -> Result<(EndpointRecord, NetworkRecord), CallRefusal> {
@@ -405,7 +406,7 @@ fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -
 
 /// The pool of a network's data, and the gateway in it.
 fn pool_of(state: &PluginState, data: &PoolData) -> Result<(String, IpAddr), CallRefusal> {
-    if data.address_space != SPACE {
+    if data.address_space != ADDRESS_SPACE {
         return Err(CallRefusal::new(format!(
             "overlayd: {} is not an address pool of the overlay; add --ipam-driver overlayd",
             data.pool.chars().take(64).collect::<String>()

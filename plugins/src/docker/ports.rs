@@ -6,7 +6,7 @@ use overlay_control::api::{PortProtocol, PublishRequest};
 use overlay_control::{Code, ControlError};
 use serde_json::{Value, json};
 
-use super::driver::{CallDeadline, DockerDriver, OWNER};
+use super::driver::{CallDeadline, DockerDriver, OWNER_PREFIX};
 use super::message::{EndpointCall, PortBinding};
 use super::network::{check_ids, ports};
 use super::refusal::CallRefusal;
@@ -15,7 +15,7 @@ use crate::daemon::DaemonSession;
 
 /// The owner of an endpoint's ports.
 pub(super) fn owner(endpoint: &str) -> String {
-    format!("{OWNER}{endpoint}")
+    format!("{OWNER_PREFIX}{endpoint}")
 }
 
 impl DockerDriver {

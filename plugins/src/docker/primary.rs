@@ -35,14 +35,14 @@ impl NetworkRecord {
     }
 
     /// Its rank for the routes to other hosts. Without those routes, a link into `default` could not reach other hosts.
-    fn place_for_routes(&self, priority: i64) -> impl Ord + use<> {
+    fn rank_for_routes(&self, priority: i64) -> impl Ord + use<> {
         (self.cluster != ClusterMapping::Default, self.sort_key(priority))
     }
 }
 
 impl PluginState {
     /// The other endpoints in a sandbox.
-    pub(super) fn siblings<'a>(
+    pub(super) fn other_endpoints<'a>(
         &'a self,
         id: &'a str,
         sandbox: &'a str,
@@ -58,7 +58,7 @@ impl PluginState {
     pub(super) fn is_primary(&self, id: &str) -> bool {
         let Some(own) = self.endpoints.get(id) else { return false };
         let Some(sandbox) = &own.sandbox else { return false };
-        let links = || self.siblings(id, sandbox).map(|(id, one)| (id.as_str(), one)).chain([(id, own)]);
+        let links = || self.other_endpoints(id, sandbox).map(|(id, one)| (id.as_str(), one)).chain([(id, own)]);
         let placed =
             links().filter_map(|(id, one)| Some(((self.network(&one.network)?.sort_key(one.priority), id), one)));
         let Some(((_, best), link)) = placed.min_by(|a, b| a.0.cmp(&b.0)) else { return false };
@@ -69,32 +69,32 @@ impl PluginState {
     /// The number of times a joining endpoint's routes to other hosts are halved; `None` if it gets none.
     pub(super) fn splits_for(&self, id: &str, sandbox: &str, container: Option<&DockerContainer>) -> Option<u8> {
         let network = &self.endpoints.get(id)?.network;
-        let place_of = |network: &str| {
+        let rank_of = |network: &str| {
             let known = self.network(network)?;
             let priority = container.and_then(|container| container.priority_in(network, known));
-            Some(known.place_for_routes(priority.unwrap_or_default()))
+            Some(known.rank_for_routes(priority.unwrap_or_default()))
         };
-        let own = place_of(network)?;
-        let is_better = |network: &str| place_of(network).is_some_and(|other| other < own);
+        let own = rank_of(network)?;
+        let is_better = |network: &str| rank_of(network).is_some_and(|other| other < own);
         let is_planned = |id: &str, known: &NetworkRecord| {
             container.is_some_and(|container| container.priority_in(id, known).is_some())
         };
         let planned = self.networks.iter().filter(|(id, one)| *id != network && !one.deleted && is_planned(id, one));
-        let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
-        let routed = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
+        let (better, worse): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
+        let routed = self.other_endpoints(id, sandbox).filter(|(_, one)| one.leads);
         let routed: Vec<(bool, u8)> = routed.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
         // If dockerd does not say which networks are still to come, assume one better and one worse.
-        let (better, lesser) = if container.is_some() { (better.len(), lesser.len()) } else { (1, 1) };
-        splits(better, lesser, &routed)
+        let (better, worse) = if container.is_some() { (better.len(), worse.len()) } else { (1, 1) };
+        splits(better, worse, &routed)
     }
 }
 
 /// How many times to halve a link's routes, given the numbers of better and worse networks in its container. `routed`
 /// has an entry for each link that already has such routes: whether it is better, and its number of splits.
-fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
+fn splits(better: usize, worse: usize, routed: &[(bool, u8)]) -> Option<u8> {
     // Leave room for the networks that have yet to join, in any order.
     let available = usize::from(MAX_SPLITS).checked_sub(better)?;
-    let preferred = u8::try_from(lesser.min(available)).ok()?;
+    let preferred = u8::try_from(worse.min(available)).ok()?;
     let is_in_order = |splits: &u8| {
         routed.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
     };
@@ -103,7 +103,7 @@ fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
 
 /// The overlay minus this host's own prefixes, with each prefix halved the given number of times. dockerd rejects a
 /// second network whose address is covered by a route of the first.
-pub(super) fn elsewhere(pool: &[Prefix], own: &[Prefix], splits: u8) -> Vec<Prefix> {
+pub(super) fn remote_prefixes(pool: &[Prefix], own: &[Prefix], splits: u8) -> Vec<Prefix> {
     let mut found = Vec::new();
     let mut left: Vec<Prefix> = pool.to_vec();
     while let Some(prefix) = left.pop() {
@@ -144,13 +144,13 @@ mod tests {
     #[test]
     fn routes_to_other_hosts_spare_the_own_prefix_and_nothing_else() {
         let own = prefixes(&["10.42.1.0/24", "fd42:0:0:1::/64"]);
-        let found = elsewhere(&prefixes(&["10.42.0.0/22", "fd42::/62"]), &own, 0);
+        let found = remote_prefixes(&prefixes(&["10.42.0.0/22", "fd42::/62"]), &own, 0);
         assert_eq!(found, prefixes(&["10.42.0.0/24", "10.42.2.0/23", "fd42::/64", "fd42:0:0:2::/63"]));
-        let halved = elsewhere(&prefixes(&["10.42.0.0/22"]), &own, 1);
+        let halved = remote_prefixes(&prefixes(&["10.42.0.0/22"]), &own, 1);
         assert_eq!(halved, prefixes(&["10.42.0.0/25", "10.42.0.128/25", "10.42.2.0/24", "10.42.3.0/24"]));
         let all = prefixes(&["10.42.0.0/16"]);
-        assert_eq!((elsewhere(&all, &[], 0), elsewhere(&all, &all, 0)), (all, Vec::new()));
-        assert_eq!(elsewhere(&prefixes(&["10.42.0.0/16", "fd42::/48"]), &own, 0).len(), 24);
+        assert_eq!((remote_prefixes(&all, &[], 0), remote_prefixes(&all, &all, 0)), (all, Vec::new()));
+        assert_eq!(remote_prefixes(&prefixes(&["10.42.0.0/16", "fd42::/48"]), &own, 0).len(), 24);
     }
 
     /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and the primary.

@@ -15,7 +15,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::dockerd::BACKGROUND_TIMEOUT;
-use super::driver::{CallDeadline, DockerDriver, OWNER, endpoint_name};
+use super::driver::{CallDeadline, DockerDriver, OWNER_PREFIX, endpoint_name};
 use super::firewall;
 use super::inventory_entry::StalePart;
 use super::ipam::owner;
@@ -155,7 +155,9 @@ impl DockerDriver {
         };
         // Read this before the plugin's state, which will then include anything created in between.
         let endpoints = daemon.endpoints()?;
-        for stale in endpoints.iter().filter(|one| one.owner.as_ref().is_some_and(|owner| owner.starts_with(OWNER))) {
+        for stale in
+            endpoints.iter().filter(|one| one.owner.as_ref().is_some_and(|owner| owner.starts_with(OWNER_PREFIX)))
+        {
             let id = stale.name.strip_prefix(&endpoint_name("")).unwrap_or_default();
             if self.state.lock().endpoints.get(id).is_none() {
                 eprintln!("endpoint {} belongs to no container that dockerd reported; removed", stale.name);
@@ -166,8 +168,8 @@ impl DockerDriver {
         self.sandboxes.set_ranges(&book);
         let AddressInventory { held, interface, .. } = book;
         firewall::set_device(&interface);
-        for one in held.iter().filter(|one| one.owner.starts_with(OWNER) && one.age_s >= GRACE_PERIOD_S) {
-            let pool = one.owner.strip_prefix(OWNER).unwrap_or_default();
+        for one in held.iter().filter(|one| one.owner.starts_with(OWNER_PREFIX) && one.age_s >= GRACE_PERIOD_S) {
+            let pool = one.owner.strip_prefix(OWNER_PREFIX).unwrap_or_default();
             let state = self.state.lock();
             let is_known = state
                 .pools
@@ -438,7 +440,7 @@ mod tests {
 
         driver.barrier.note_running();
         assert!(released_by_a_greeting().is_empty(), "a running dockerd may be about to use them");
-        driver.barrier.note_silence();
+        driver.barrier.note_events_ended();
         assert_eq!(released_by_a_greeting(), [left, dropped]);
     }
 

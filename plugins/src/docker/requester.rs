@@ -53,7 +53,8 @@ impl DockerDriver {
 
         let mut candidates = self.state.lock().candidates(network);
         candidates.extend(listed);
-        let attached: Vec<String> = self.state.lock().attached(Some(network)).into_iter().map(str::to_owned).collect();
+        let attached: Vec<String> =
+            self.state.lock().attached_containers(Some(network)).into_iter().map(str::to_owned).collect();
         candidates.retain(|id, _| !attached.contains(id));
 
         let is_held_back = |id: &str| self.barrier.holds_back(id, network);
@@ -64,7 +65,7 @@ impl DockerDriver {
             // A container that was started just as the plugin began to watch it has no permit.
             locked = self.locked(&held_back, silence, |_| false)?;
         }
-        let container = only(locked)?;
+        let container = sole_candidate(locked)?;
         Some(OwningContainer { identity: candidates.remove(&container)?, container })
     }
 
@@ -80,19 +81,20 @@ impl DockerDriver {
     /// The requester while dockerd is starting, when it starts only containers that are in the inventory.
     fn requester_from_inventory(&self, network: &str, name: Option<&str>) -> Option<OwningContainer> {
         let state = self.state.lock();
-        let attached = state.attached(Some(network));
+        let attached = state.attached_containers(Some(network));
         let possible = state.inventory.iter().filter(|(id, entry)| match name {
             Some(name) => {
                 // The containers of another engine may have the same names.
                 let engine = state.network(network).and_then(|network| network.engine.as_deref());
-                entry.name == name && !(engine.is_some() && state.is_only_in(entry, |it| it.is_of_another(engine)))
+                entry.name == name
+                    && !(engine.is_some() && state.all_networks_match(entry, |it| it.is_of_another(engine)))
             }
             None => {
                 let is_held_back = self.barrier.holds_back(id, network);
                 entry.networks.contains(network) && !attached.contains(id.as_str()) && !is_held_back
             }
         });
-        let (id, entry) = only(possible.collect())?;
+        let (id, entry) = sole_candidate(possible.collect())?;
         Some(OwningContainer { container: id.clone(), identity: entry.identity.clone() })
     }
 
@@ -164,9 +166,9 @@ impl PluginState {
     }
 }
 
-fn only<T>(candidates: Vec<T>) -> Option<T> {
+fn sole_candidate<T>(candidates: Vec<T>) -> Option<T> {
     let unclear = |all: &Vec<T>| eprintln!("a container is not recognised: {} may be starting", all.len());
-    <[T; 1]>::try_from(candidates).inspect_err(unclear).ok().map(|[only]| only)
+    <[T; 1]>::try_from(candidates).inspect_err(unclear).ok().map(|[sole_candidate]| sole_candidate)
 }
 
 /// Writes a text inside a JSON string inside a URL.

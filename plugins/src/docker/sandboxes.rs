@@ -114,7 +114,7 @@ impl SandboxTable {
         let mut all = self.by_path.lock();
         let desired = links_by_sandbox(&state.lock());
         if desired.values().flatten().any(|link| !link.is_named) {
-            *self.overlay.lags_until.lock() = Some(Instant::now() + SYNC_INTERVAL * 2);
+            *self.overlay.may_lack_names_until.lock() = Some(Instant::now() + SYNC_INTERVAL * 2);
         }
 
         let mut before = std::mem::take(&mut *all);

@@ -102,7 +102,7 @@ async fn take(request: Request<Incoming>, driver: Arc<DockerDriver>) -> Result<V
         match &result {
             Err(error) => eprintln!("{path} refused: {error}"),
             // dockerd may have just made its rules, or made them again.
-            Ok(_) if path == "/NetworkDriver.Join" => firewall::admit_soon(),
+            Ok(_) if path == "/NetworkDriver.Join" => firewall::ensure_rules_soon(),
             Ok(_) => {}
         }
         result

@@ -36,20 +36,20 @@ pub(crate) struct HostPortMapping {
 
 impl HostPortMapping {
     /// Whether the host's address can lead to this address of the container.
-    pub(crate) fn fits(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_family_of(&self, address: IpAddr) -> bool {
         self.host_ip.is_none_or(|host| host.is_ipv4() == address.is_ipv4())
     }
 
     /// The mapping within one family, where no address and the unspecified one mean the same.
-    fn in_family(self) -> Self {
+    fn normalised(self) -> Self {
         Self { host_ip: self.host_ip.filter(|ip| !ip.is_unspecified()), ..self }
     }
 
     /// Whether a published port is this mapping.
-    pub(crate) fn is(&self, port: &PublishedPort) -> bool {
+    pub(crate) fn matches(&self, port: &PublishedPort) -> bool {
         (port.host_port, port.protocol, port.target.port()) == (self.host_port, self.protocol, self.container_port)
-            && port.host_ip == self.in_family().host_ip
-            && self.fits(port.target.ip())
+            && port.host_ip == self.normalised().host_ip
+            && self.has_family_of(port.target.ip())
     }
 }
 
@@ -183,9 +183,9 @@ impl ContainerClaims {
     /// Passes a departing link's claims to the remaining links. Continues after a failure.
     pub(crate) fn reassign(&self, daemon: &mut DaemonSession, gone: &LinkClaims) -> Result<(), ControlError> {
         let mut outcome = Ok(());
-        let freed_ports: BTreeSet<HostPortMapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();
+        let freed_ports: BTreeSet<HostPortMapping> = gone.ports.iter().map(|mapping| mapping.normalised()).collect();
         for mut share in self.shares() {
-            share.ports.retain(|(mapping, _)| freed_ports.contains(&mapping.in_family()));
+            share.ports.retain(|(mapping, _)| freed_ports.contains(&mapping.normalised()));
             let freed = gone.instances(&share.link.addresses).instances;
             if !share.services.instances.iter().any(|own| freed.iter().any(|other| other.id == own.id)) {
                 share.services = DeclaredServices::default();
@@ -201,8 +201,9 @@ impl ContainerClaims {
         let mut shares = Vec::with_capacity(self.0.len());
         for (link, claims) in &self.0 {
             let pairs = claims.ports.iter().flat_map(|mapping| link.addresses.iter().map(|ip| (*mapping, *ip)));
-            let ports = pairs
-                .filter(|(mapping, ip)| mapping.fits(*ip) && given_ports.insert((mapping.in_family(), ip.is_ipv4())));
+            let ports = pairs.filter(|(mapping, ip)| {
+                mapping.has_family_of(*ip) && given_ports.insert((mapping.normalised(), ip.is_ipv4()))
+            });
             let ports = ports.collect();
             let mut services = claims.instances(&link.addresses);
             services.instances.retain(|instance| given_ids.insert(instance.id.clone()));

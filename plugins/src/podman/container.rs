@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::caller::PodmanProcess;
 use super::message::or_default;
-use crate::container_labels::leave_out_image;
+use crate::container_labels::remove_image_labels;
 use crate::identity::{self, PODMAN_UNIT};
 use crate::implied_service::{ContainerOrigin, ServiceDefaults, has_tcp, tcp_ports};
 use crate::link::{LinkError, LinkErrorKind};
@@ -204,7 +204,7 @@ impl PodmanContainer {
             ask(caller, &args, ANSWER_TIMEOUT).map_err(|error| unanswered(&error))?;
         let mut brought = brought.unwrap_or_default();
         brought.retain(|key, value| !self.was_given_label(&format!("{key}={value}")));
-        leave_out_image(&mut self.labels, &brought);
+        remove_image_labels(&mut self.labels, &brought);
         Ok(())
     }
 

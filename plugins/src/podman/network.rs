@@ -47,7 +47,7 @@ impl DeclaredOptions {
     pub(super) fn of(options: &BTreeMap<String, String>, others: &str) -> Result<Self, LinkError> {
         let mut declared = Self::default();
         for (key, value) in options {
-            if let Some(label) = key.strip_prefix(container_labels::OPTION) {
+            if let Some(label) = key.strip_prefix(container_labels::OPTION_PREFIX) {
                 declared.labels.insert(label.to_owned(), value.clone());
             } else if key.starts_with(service_labels::PREFIX) {
                 declared.services.insert(key.clone(), value.clone());

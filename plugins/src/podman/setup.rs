@@ -17,7 +17,7 @@ use super::message::{self, NetavarkCall};
 use super::network::{self, DeclaredOptions, DriverOptions};
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
-use crate::container_labels::{for_rules, unnameable};
+use crate::container_labels::{for_rules, inexpressible_keys};
 use crate::daemon::{self, DaemonSession};
 use crate::docker_dns::DnsSettings;
 use crate::link::claims::LinkClaims;
@@ -66,7 +66,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
             return Err(LinkError::new(LinkErrorKind::Io, "nobody can wait for the labels", error.to_string()));
         }
     }
-    if let Some(keys) = unnameable(&container.labels) {
+    if let Some(keys) = inexpressible_keys(&container.labels) {
         eprintln!("note: rules of the overlay cannot name these labels: {keys}");
     }
     let names = names(call, &container, &made, &options);
@@ -275,7 +275,7 @@ mod tests {
             json!(spec.claims.services),
             json!({ "overlay.service.name": "link", "overlay.service.port": "80" })
         );
-        assert_eq!(unnameable(&container.labels).as_deref(), Some("note"));
+        assert_eq!(inexpressible_keys(&container.labels).as_deref(), Some("note"));
     }
 
     #[test]

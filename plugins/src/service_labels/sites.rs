@@ -116,7 +116,7 @@ fn may_guard(fields: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::container_labels::leave_out_image;
+    use crate::container_labels::remove_image_labels;
     use crate::implied_service::ServiceDefaults;
     use crate::service_labels::{PREFIX, read, select};
 
@@ -129,7 +129,7 @@ mod tests {
     /// The metadata of a container that claims a.test and has more labels, and whether anything is refused.
     fn declared(more: &str) -> (Vec<String>, bool) {
         let mut all = labels(&format!("@name=web;@host=a.test;{more}"));
-        leave_out_image(&mut all, &labels("@settings=of-image"));
+        remove_image_labels(&mut all, &labels("@settings=of-image"));
         let mut selected = select(&all);
         ServiceDefaults::default().complete(&mut selected);
 

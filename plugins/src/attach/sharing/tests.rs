@@ -58,7 +58,7 @@ fn plan(new: &str, others: &[&str], routes: &[NamespaceRoute]) -> RoutePlan {
         ],
         overlay: ["10.42.0.0/16", "fd42::/48", "10.96.0.0/16"].map(|text| text.parse().unwrap()).into(),
     };
-    RoutePlan::among(&lease(new), &found)
+    RoutePlan::from_existing(&lease(new), &found)
 }
 
 fn main_table(sharing: &RoutePlan) -> Vec<String> {

@@ -9,7 +9,7 @@ use super::{LONGEST_PERMIT, PERMIT_TIMEOUT};
 pub(super) const ANY_NETWORK: &str = "*";
 
 /// Whether a container with these networks may join one.
-pub(super) fn includes(networks: &BTreeSet<String>, network: &str) -> bool {
+pub(super) fn may_join(networks: &BTreeSet<String>, network: &str) -> bool {
     networks.contains(network) || networks.contains(ANY_NETWORK)
 }
 
@@ -57,14 +57,14 @@ impl<T> BarrierQueue<T> {
     pub(super) fn admit(&mut self, now: Instant) -> Vec<T> {
         let mut calls = Vec::new();
         for waiting in std::mem::take(&mut self.waiting) {
-            let blocks = |permit: &StartPermit| permit.holds_up(&waiting.networks, now);
+            let blocks = |permit: &StartPermit| permit.blocks(&waiting.networks, now);
             if self.permits.values().any(blocks) {
                 self.waiting.push(waiting);
                 continue;
             }
             self.last_number += 1;
             // Whoever has waited in vain is overdue at once, or a row of such waits would add up.
-            let awaited = self.permits.values().find(|permit| permit.holds_up(&waiting.networks, waiting.since));
+            let awaited = self.permits.values().find(|permit| permit.blocks(&waiting.networks, waiting.since));
             let since = awaited.map_or(now, |overdue| overdue.since);
             let permit = StartPermit { number: self.last_number, networks: waiting.networks, since, granted: since };
             self.permits.insert(waiting.container, permit);
@@ -86,9 +86,9 @@ impl<T> BarrierQueue<T> {
     }
 
     /// The containers that others wait for, each with the number of its permit.
-    pub(super) fn obstacles(&self, now: Instant) -> Vec<(String, u64)> {
+    pub(super) fn blocking_permits(&self, now: Instant) -> Vec<(String, u64)> {
         let is_awaited =
-            |permit: &StartPermit| self.waiting.iter().any(|waiting| permit.holds_up(&waiting.networks, now));
+            |permit: &StartPermit| self.waiting.iter().any(|waiting| permit.blocks(&waiting.networks, now));
         self.permits
             .iter()
             .filter(|(_, permit)| is_awaited(permit))
@@ -98,10 +98,10 @@ impl<T> BarrierQueue<T> {
 
     /// Whether a container may be asking for an address in a network. An overdue one still counts, because it may just be slow.
     pub(super) fn has_passed(&self, container: &str, network: &str) -> bool {
-        self.permits.get(container).is_some_and(|permit| includes(&permit.networks, network))
+        self.permits.get(container).is_some_and(|permit| may_join(&permit.networks, network))
     }
 
-    pub(super) fn served(&mut self, container: &str, network: &str) {
+    pub(super) fn note_served(&mut self, container: &str, network: &str) {
         if let Some(permit) = self.permits.get_mut(container) {
             permit.networks.remove(network);
         }
@@ -109,7 +109,7 @@ impl<T> BarrierQueue<T> {
     }
 
     /// Gives a container its networks, if they were not known when it arrived.
-    pub(super) fn narrow(&mut self, container: &str, networks: &BTreeSet<String>) {
+    pub(super) fn set_networks(&mut self, container: &str, networks: &BTreeSet<String>) {
         let waiting = self.waiting.iter_mut().filter(|waiting| waiting.container == container);
         let passed = self.permits.get_mut(container).map(|permit| &mut permit.networks);
         for known in waiting.map(|waiting| &mut waiting.networks).chain(passed) {
@@ -137,9 +137,9 @@ impl<T> BarrierQueue<T> {
 }
 
 impl StartPermit {
-    fn holds_up(&self, networks: &BTreeSet<String>, now: Instant) -> bool {
-        let is_rival = networks.iter().any(|network| network == ANY_NETWORK || includes(&self.networks, network));
-        is_rival && !self.networks.is_empty() && now < self.since + PERMIT_TIMEOUT
+    fn blocks(&self, networks: &BTreeSet<String>, now: Instant) -> bool {
+        let shares_network = networks.iter().any(|network| network == ANY_NETWORK || may_join(&self.networks, network));
+        shares_network && !self.networks.is_empty() && now < self.since + PERMIT_TIMEOUT
     }
 }
 
@@ -168,9 +168,9 @@ mod tests {
         assert_eq!(queue.admit(now), ["app", "x"]);
         assert!(queue.has_passed("app", "back") && !queue.has_passed("db", "back"));
 
-        queue.served("app", "front");
+        queue.note_served("app", "front");
         assert_eq!(queue.admit(now), ["web"]);
-        queue.served("app", "back");
+        queue.note_served("app", "back");
         assert_eq!((queue.admit(now), queue.has_waiting()), (vec!["db"], false));
     }
 
@@ -181,9 +181,9 @@ mod tests {
         assert_eq!(queue.admit(now), ["new"]);
         assert!(queue.has_passed("new", "back"));
 
-        queue.narrow("new", &BTreeSet::from(["front".to_owned()]));
+        queue.set_networks("new", &BTreeSet::from(["front".to_owned()]));
         assert_eq!(queue.admit(now), ["db"]);
-        queue.narrow("bridged", &BTreeSet::new());
+        queue.set_networks("bridged", &BTreeSet::new());
         assert_eq!(queue.admit(now), ["bridged"]);
     }
 
@@ -200,7 +200,7 @@ mod tests {
 
         queue.end("a", earlier);
         assert!(queue.admit(now).is_empty());
-        let (container, number) = queue.obstacles(now).remove(0);
+        let (container, number) = queue.blocking_permits(now).remove(0);
         queue.end(&container, number);
         assert_eq!(queue.admit(now), ["b"]);
     }

@@ -59,7 +59,7 @@ impl DatagramClient {
     }
 
     /// Sends a message that gets no response, unless the socket is full.
-    pub(super) fn tell(&self, message: &[u8]) {
+    pub(super) fn send_only(&self, message: &[u8]) {
         let _ = self.socket.try_send(message);
     }
 

@@ -3,7 +3,8 @@
 //! The daemon is asked first, and refuses the names that it does not have. While it is away or has just started, Docker's positive answers
 //! are passed on, and no name is denied.
 //!
-//! Where the policy judges a container's queries, Docker's resolver gets only the queries that the daemon has left to it, because it would pass them on.
+//! Where the policy filters a container's queries, Docker's resolver gets only those that the daemon has left to it, because it would
+//! pass them on. A *neighbour* is a container of this host for whose name Docker's resolver answers by itself.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,17 +25,17 @@ use tokio::time::{sleep, timeout};
 
 use super::exchange::DatagramClient;
 use super::listeners::DnsListeners;
-use super::recent::{FRESH, RecentAnswers};
+use super::recent::{CACHE_TTL, RecentAnswers};
 use super::redirect::{self, EXEMPT, RESOLVER};
 use crate::attach::Namespace;
 use crate::netlink::RtnetlinkClient;
 
 /// Concurrent queries and connections of one container. Further ones wait in its own sockets.
-const MAX_QUERIES: usize = MAX_AT_DOCKER + 256;
+const MAX_QUERIES: usize = MAX_DOCKER_QUERIES + 256;
 const MAX_CONNECTIONS: usize = 64;
 /// Those of its queries that may wait for Docker's resolver, which forwards no more than that either. Further ones are dropped, so
 /// that dead outside servers do not hold up the overlay's names.
-const MAX_AT_DOCKER: usize = 1024;
+const MAX_DOCKER_QUERIES: usize = 1024;
 /// The largest query in a datagram, in bytes.
 const MAX_QUERY_BYTES: usize = 4096;
 /// How long the daemon may take before it is asked again. It may be waiting for an outside server, which it does not ask twice.
@@ -73,9 +74,9 @@ pub(in crate::docker) enum DaemonDns {
 pub(in crate::docker) struct OverlayResolver {
     pub(in crate::docker) server: Mutex<DaemonDns>,
     /// The time until which Docker may know local names that the daemon does not.
-    pub(in crate::docker) lags_until: Mutex<Option<Instant>>,
-    /// If the policy judges queries, the addresses of the containers whose queries it does not.
-    pub(in crate::docker) unjudged: Mutex<Option<Vec<IpAddr>>>,
+    pub(in crate::docker) may_lack_names_until: Mutex<Option<Instant>>,
+    /// If the policy filters queries, the addresses of the containers whose queries it does not.
+    pub(in crate::docker) unfiltered_addresses: Mutex<Option<Vec<IpAddr>>>,
     client: Mutex<Option<Arc<DatagramClient>>>,
     is_silent: AtomicBool,
 }
@@ -137,7 +138,7 @@ pub(in crate::docker) fn start(
         container,
         overlay,
         docker: DatagramClient::new(docker)?,
-        docker_permits: Semaphore::new(MAX_AT_DOCKER),
+        docker_permits: Semaphore::new(MAX_DOCKER_QUERIES),
         recent: Mutex::default(),
         only_overlay_until: Mutex::new(Instant::now()),
         udp,
@@ -196,10 +197,10 @@ impl DnsRelay {
     async fn resolve(&self, query: &[u8], transport: QueryTransport) -> Option<Vec<u8>> {
         let of_docker = OnceCell::new();
         let docker = || async { of_docker.get_or_init(|| self.ask_docker(query, transport)).await.clone() };
-        let is_guarded = self.is_guarded();
+        let is_filtered = self.is_filtered();
         let plain = match PlainQuery::parse(query) {
             Some(plain) => plain,
-            None if is_guarded => return None,
+            None if is_filtered => return None,
             None => return docker().await,
         };
 
@@ -207,12 +208,12 @@ impl DnsRelay {
         let delayed = Notify::new();
         let meanwhile = async {
             delayed.notified().await;
-            docker().await.filter(|response| code(response) == NOERROR).inspect(|it| self.report(&plain, it))
+            docker().await.filter(|response| response_code(response) == NOERROR).inspect(|it| self.report(&plain, it))
         };
         let of_daemon = tokio::select! {
             biased;
             answered = timeout(DAEMON_WAIT, self.overlay.ask(&relayed, transport, &delayed)) => answered,
-            Some(response) = meanwhile, if !is_guarded => return Some(response),
+            Some(response) = meanwhile, if !is_filtered => return Some(response),
         };
         let mut response = match of_daemon {
             Ok((DnsRelayAction::PassOn, response)) => response,
@@ -226,11 +227,11 @@ impl DnsRelay {
         // A neighbour that only Docker knows comes before a container of another host.
         let is_short_name = response[2] & AUTHORITATIVE == 0;
         let has_address = plain.first_ttl(&response).is_some();
-        let may_have_neighbour = || self.overlay.lags() || self.has_other_networks();
-        let is_reverse = plain.record_type == PTR && (!is_guarded || !is_short_name && self.has_other_networks());
+        let may_have_neighbour = || self.overlay.may_lack_names() || self.has_other_networks();
+        let is_reverse = plain.record_type == PTR && (!is_filtered || !is_short_name && self.has_other_networks());
         if (is_reverse || is_short_name && has_address && may_have_neighbour())
             && let Ok(Some(other)) = timeout(NEIGHBOUR_TIMEOUT, docker()).await
-            && self.names_neighbour(&plain, &other)
+            && self.is_dockers_own_answer(&plain, &other)
         {
             response = other;
         } else {
@@ -242,12 +243,12 @@ impl DnsRelay {
         Some(response)
     }
 
-    /// Whether no query of this container may get round the daemon. A new container counts as guarded until the daemon says otherwise.
-    fn is_guarded(&self) -> bool {
-        self.overlay.unjudged.lock().as_ref().is_some_and(|unjudged| {
+    /// Whether no query of this container may get round the daemon. A new container counts as filtered until the daemon says otherwise.
+    fn is_filtered(&self) -> bool {
+        self.overlay.unfiltered_addresses.lock().as_ref().is_some_and(|unfiltered_addresses| {
             let links = self.container.links.lock();
             let links = RelayedLink::parse_all(&links).unwrap_or_default();
-            links.is_empty() || links.iter().any(|link| !unjudged.contains(&link.address))
+            links.is_empty() || links.iter().any(|link| !unfiltered_addresses.contains(&link.address))
         })
     }
 
@@ -256,7 +257,7 @@ impl DnsRelay {
         if query.first_ttl(response).is_some()
             && let Some(client) = &*self.overlay.client.lock()
         {
-            client.tell(&dns_relay::report(response, &self.container.links.lock()));
+            client.send_only(&dns_relay::report(response, &self.container.links.lock()));
         }
     }
 
@@ -265,13 +266,13 @@ impl DnsRelay {
         let now = Instant::now();
         let mut only_overlay_until = self.only_overlay_until.lock();
         if now >= *only_overlay_until && self.container.other_subnets().is_empty() {
-            *only_overlay_until = now + FRESH;
+            *only_overlay_until = now + CACHE_TTL;
         }
         now >= *only_overlay_until
     }
 
     /// Whether Docker's resolver has answered by itself. Such a response ends with the address.
-    fn names_neighbour(&self, query: &PlainQuery<'_>, response: &[u8]) -> bool {
+    fn is_dockers_own_answer(&self, query: &PlainQuery<'_>, response: &[u8]) -> bool {
         if query.first_ttl(response) != Some(DOCKER_TTL) {
             return false;
         }
@@ -300,8 +301,8 @@ impl DnsRelay {
 }
 
 impl OverlayResolver {
-    fn lags(&self) -> bool {
-        self.lags_until.lock().is_some_and(|until| Instant::now() < until)
+    fn may_lack_names(&self) -> bool {
+        self.may_lack_names_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Asks until the daemon is sure. `delayed` is notified if that takes a while.
@@ -328,7 +329,7 @@ impl OverlayResolver {
             match response.map(|mut response| (DnsRelayAction::take(&mut response), response)) {
                 Some((DnsRelayAction::Repeat, _)) => {}
                 // The name may be that of a container which has just started.
-                Some((DnsRelayAction::AskForNeighbour, _)) if self.lags() => {}
+                Some((DnsRelayAction::AskForNeighbour, _)) if self.may_lack_names() => {}
                 Some(answered) => return answered,
                 // The kernel would go on leading this socket to the port of the daemon's last run.
                 None => *self.client.lock() = None,
@@ -359,6 +360,6 @@ impl OverlayResolver {
     }
 }
 
-fn code(response: &[u8]) -> u8 {
+fn response_code(response: &[u8]) -> u8 {
     response[3] & 15
 }
