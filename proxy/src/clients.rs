@@ -1,7 +1,7 @@
 //! Shares the proxy's capacity for connections, requests and memory among its clients.
 //!
-//! While there is capacity, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
-//! client that has more than it has. Only a newcomer that is itself among the largest users is refused.
+//! While there is capacity, admission only counts. At a limit, a new connection or request (the *newcomer*) takes the place of
+//! an idle connection, or of a client that has more than it has. Only a newcomer that is itself among the largest clients is refused.
 
 mod disk;
 mod fairness;
@@ -55,7 +55,7 @@ pub(crate) struct ClientLimiter {
     incidents: OverloadIncidents,
     pub(crate) refusals: ConnectionRefusals,
     /// Starts the task that calls [`Self::check_memory`].
-    pub(crate) supervision: Once,
+    pub(crate) memory_task_started: Once,
 }
 
 /// Something that clients compete for.
@@ -83,7 +83,7 @@ impl Default for ClientLimiter {
             rankings: Mutex::default(),
             incidents: OverloadIncidents::default(),
             refusals: ConnectionRefusals::default(),
-            supervision: Once::new(),
+            memory_task_started: Once::new(),
         }
     }
 }
@@ -119,7 +119,7 @@ impl ClientLimiter {
         self.find_capacity(permit, limits)
     }
 
-    /// The same for a proxy in front. It stands for many clients, so only the limits of the whole apply.
+    /// Admits the connection of a trusted proxy in front. It stands for many clients, so only the limits of the whole apply.
     pub(crate) fn admit_intermediary(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
         permit.is_intermediary.store(true, Relaxed);
         self.find_capacity(permit, limits)
@@ -215,12 +215,12 @@ impl ClientLimiter {
         let ranking = rankings.entry(resource).or_default();
         if !ranking.is_current(now_ms) {
             *ranking = EvictionRanking::new(
-                self.allocations(resource).into_iter().filter(|allocation| !allocation.is(&newcomer)),
+                self.allocations(resource).into_iter().filter(|allocation| !allocation.has_same_owner(&newcomer)),
                 now_ms,
             );
         }
 
-        self.incidents.note(limit, || ranking.largest_users(|count| count.to_string()));
+        self.incidents.note(limit, || ranking.describe_largest_clients(|count| count.to_string()));
         ranking.evict_for(newcomer)
     }
 

@@ -1,4 +1,4 @@
-//! The parts that all connections share. They last as long as the process.
+//! The state that all connections share, such as the tables, certificates, limits and cache. It lasts as long as the process.
 
 use std::hash::RandomState;
 use std::sync::Arc;
@@ -56,9 +56,9 @@ pub(crate) struct SharedState {
     pub(crate) tickets: TicketStore,
     pub(crate) limiter: Mutex<RateLimiter>,
     /// Hashes the keys of the limiter, so that no client can aim at another's bucket.
-    pub(crate) secret: RandomState,
+    pub(crate) limiter_hasher: RandomState,
     pub(crate) passwords: PasswordChecker,
-    pub(crate) issuers: TokenIssuers,
+    pub(crate) token_issuers: TokenIssuers,
     pub(crate) cache: SharedCache,
     pub(crate) observers: RequestObservers,
     pub(crate) fetcher: HttpFetcher,
@@ -82,9 +82,9 @@ impl SharedState {
             clients: ClientLimiter::default(),
             tickets: TicketStore::default(),
             limiter: Mutex::default(),
-            secret: RandomState::new(),
+            limiter_hasher: RandomState::new(),
             passwords: PasswordChecker::default(),
-            issuers: TokenIssuers::default(),
+            token_issuers: TokenIssuers::default(),
             cache: SharedCache::default(),
             observers,
             fetcher,
@@ -100,12 +100,12 @@ impl SharedState {
 
         let listeners = &tables.listeners;
         if listeners.ports().next().is_some() && !Arc::ptr_eq(listeners, &self.tables.load().listeners) {
-            self.observers.routes.follow(listeners.sites().flat_map(|compiled| &compiled.site.rules));
+            self.observers.routes.update_routes(listeners.sites().flat_map(|compiled| &compiled.site.rules));
         }
 
         let before = self.tables.swap(Arc::clone(&tables));
         if tables.sites.values().next().is_some() {
-            admission::enforce(&self.clients, &before, &tables);
+            admission::evict_refused(&self.clients, &before, &tables);
         }
         self.updated_ms.store(now_ms(), Relaxed);
     }
@@ -123,7 +123,7 @@ impl SharedState {
     }
 
     /// Moves on to a stage, unless the process is past it.
-    pub(crate) fn enter(&self, stage: ProcessStage) {
+    pub(crate) fn enter_stage(&self, stage: ProcessStage) {
         self.has_successor.fetch_or(stage == ProcessStage::Replaced, Relaxed);
         self.stage_number.fetch_max(stage as u8, Relaxed);
         self.stage.send_modify(|now| *now = stage.max(*now));
@@ -139,7 +139,7 @@ impl SharedState {
     }
 
     /// Waits until the process is in a stage, or past it.
-    pub(crate) async fn reach(&self, stage: ProcessStage) {
+    pub(crate) async fn wait_for_stage(&self, stage: ProcessStage) {
         let _ = self.stage.subscribe().wait_for(|now| *now >= stage).await;
     }
 }

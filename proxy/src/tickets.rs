@@ -1,6 +1,7 @@
 //! The tickets that the mesh's proxy holds: whom each stands for, and the connections and counters that belong to it.
+//! A *ticket* is an address from which a connection reaches the proxy. It stands for the real client and what that has called.
 //!
-//! The daemon is asked when a ticket first connects, and on the server's side again whenever the filter has changed.
+//! The daemon is asked when a ticket first connects, and on the server's side again whenever the policy's filter has changed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -21,7 +22,7 @@ use crate::upstream::{ClientPool, InstancePool, LocalPools};
 /// than the time after which the daemon could give the address another meaning.
 const IDLE_MS: u64 = 3000;
 /// The new tickets after which the unused ones are dropped at once. Each may have idle connections to instances.
-const MAX_NEW: usize = 128;
+const MAX_NEW_BEFORE_SWEEP: usize = 128;
 
 /// A request for the meaning of the ticket at an address.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ pub(crate) struct ResolvedTicket {
     pub(crate) ticket: Arc<Ticket>,
     resolution: Arc<TicketResolution>,
     /// Whether the meaning is outdated, so that the connection has to end.
-    pub(crate) is_last: bool,
+    pub(crate) is_outdated: bool,
 }
 
 impl TicketStore {
@@ -84,7 +85,7 @@ impl TicketStore {
         let side = MeshSide::of(address)?;
         let table = &mut *self.table.lock();
 
-        if table.new_since_sweep >= MAX_NEW {
+        if table.new_since_sweep >= MAX_NEW_BEFORE_SWEEP {
             table.by_address.retain(|_, ticket| ticket.is_in_use());
             table.new_since_sweep = 0;
         }
@@ -103,19 +104,19 @@ impl TicketStore {
     }
 
     /// A ticket's meaning, if it is known and current.
-    pub(crate) fn known(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
+    pub(crate) fn cached(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
         let resolution = ticket.resolution.load_full()?;
         if ticket.side == MeshSide::Server && resolution.filter_generation != self.filter_generation.load(Relaxed) {
             return None;
         }
 
-        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
+        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_outdated: false })
     }
 
     /// The same, from the daemon if necessary. `None` if the ticket is not valid, or the daemon does not answer.
-    pub(crate) async fn ask(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
+    pub(crate) async fn resolve(&self, ticket: &Arc<Ticket>) -> Option<ResolvedTicket> {
         let _guard = ticket.lookup_lock.lock().await;
-        if let Some(resolved) = self.known(ticket) {
+        if let Some(resolved) = self.cached(ticket) {
             return Some(resolved);
         }
 
@@ -129,7 +130,7 @@ impl TicketStore {
         if let Some(first) = ticket.resolution.load_full()
             && (first.info.client != info.client || first.info.called != info.called)
         {
-            return Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution: first, is_last: true });
+            return Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution: first, is_outdated: true });
         }
 
         if ticket.side == MeshSide::Server {
@@ -138,7 +139,7 @@ impl TicketStore {
 
         let resolution = Arc::new(TicketResolution { info, filter_generation });
         ticket.resolution.store(Some(Arc::clone(&resolution)));
-        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_last: false })
+        Some(ResolvedTicket { ticket: Arc::clone(ticket), resolution, is_outdated: false })
     }
 
     /// Closes idle connections, and forgets the tickets that are not in use.
@@ -256,11 +257,11 @@ pub(crate) mod tests {
         answer_lookups(&tickets, &["10.0.0.1"]);
         let ticket = ticket(&tickets, MeshSide::Client, 1);
 
-        let (first, second) = tokio::join!(tickets.ask(&ticket), tickets.ask(&ticket));
+        let (first, second) = tokio::join!(tickets.resolve(&ticket), tickets.resolve(&ticket));
         assert!(first.is_some() && second.is_some());
 
         tickets.note_new_filter();
-        assert!(tickets.known(&ticket).is_some());
+        assert!(tickets.cached(&ticket).is_some());
     }
 
     #[tokio::test]
@@ -268,11 +269,11 @@ pub(crate) mod tests {
         let tickets = TicketStore::default();
         answer_lookups(&tickets, &["10.0.0.1", "10.0.0.2"]);
         let ticket = ticket(&tickets, MeshSide::Server, 1);
-        assert!(!tickets.ask(&ticket).await.unwrap().is_last);
+        assert!(!tickets.resolve(&ticket).await.unwrap().is_outdated);
 
         tickets.note_new_filter();
-        let resolved = tickets.ask(&ticket).await.unwrap();
-        assert!(resolved.is_last);
+        let resolved = tickets.resolve(&ticket).await.unwrap();
+        assert!(resolved.is_outdated);
         assert_eq!(resolved.info().client_name, "10.0.0.1");
     }
 }

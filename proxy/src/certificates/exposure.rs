@@ -1,4 +1,5 @@
-//! Tells the administrator which hosts have had the shared keys, and when a revocation has caused their replacement.
+//! Tells the administrator which hosts have had the private keys of the proxy's certificates, and when the revocation of a host
+//! has caused their replacement.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The proxy's own authorities: one for inner names, and one for each local domain.
+//! The proxy's own certificate authorities: one for inner names (those in the overlay's domain), and one for each of `local_domains`.
 //!
 //! Some clients ignore the constraints of a root. So each authority is an intermediate that can sign only server certificates within its
 //! domain, below a root whose key is discarded at once.
@@ -58,7 +58,7 @@ pub(super) fn create_authority(name: &str, tables: &ActiveTables) -> Result<PemB
     let domain = domain_of(name, tables);
     let key = KeyPair::generate()?;
     let mut params = authority_params([domain], common_name(name).as_deref());
-    if name == INNER_AUTHORITY && tables.others().any(|peer| peer.needs_old_authority) {
+    if name == INNER_AUTHORITY && tables.other_peers().any(|peer| peer.needs_old_authority) {
         return Ok(PemBundle {
             origin: domain.to_owned(),
             ..PemBundle::generated(name, &params.self_signed(&key)?, &key)

@@ -1,5 +1,5 @@
 //! The limits on orders that all hosts of a proxy obey: waits that the authority has asked for, certificates that a
-//! host is about to collect, and the weekly shares of delegations.
+//! host is about to collect, and the weekly quotas of delegations (permissions for containers' labels to claim site names).
 //!
 //! Hosts tell each other of a new limit, and ask before each order. Limits are saved, and no edit of a definition
 //! ends one.
@@ -38,7 +38,7 @@ pub(super) enum LimitScope {
     Name(String),
     /// Another host has asked for this name's certificate, and will collect it even after a crash.
     Reserved(String),
-    /// A name's first certificate counts against the share of a delegation.
+    /// A name's first certificate counts against the quota of a delegation.
     Spent {
         delegation: String,
         domain: String,
@@ -48,7 +48,7 @@ pub(super) enum LimitScope {
 
 /// The first certificates that the claims under one delegation get in a week, in each registered domain.
 #[derive(Debug, Clone)]
-pub(super) struct DelegationShare {
+pub(super) struct DelegationQuota {
     pub(super) delegation: String,
     /// `None` if they are not limited.
     pub(super) per_week: Option<usize>,
@@ -70,13 +70,13 @@ pub(super) struct OrderSubject {
     pub(super) name: String,
     pub(super) purpose: OrderPurpose,
     /// Present if only labels ask for the name.
-    pub(super) share: Option<DelegationShare>,
+    pub(super) quota: Option<DelegationQuota>,
 }
 
 impl OrderSubject {
-    /// The share that the order draws on. Renewals draw on none.
-    pub(super) fn charged_share(&self) -> Option<&DelegationShare> {
-        self.share.as_ref().filter(|_| self.purpose == OrderPurpose::FirstCertificate)
+    /// The quota that the order draws on. Renewals draw on none.
+    pub(super) fn charged_quota(&self) -> Option<&DelegationQuota> {
+        self.quota.as_ref().filter(|_| self.purpose == OrderPurpose::FirstCertificate)
     }
 
     pub(super) fn reservation(&self, duration_ms: u64) -> OrderLimit {
@@ -84,19 +84,19 @@ impl OrderSubject {
     }
 
     /// The note that the authority's resolvers may remember the values of a record.
-    pub(super) fn cached_record(&self, record: &str, duration_ms: u64) -> OrderLimit {
+    pub(super) fn dns_cache_limit(&self, record: &str, duration_ms: u64) -> OrderLimit {
         self.limit(LimitScope::Name(record_scope(record)), unix_ms() + duration_ms)
     }
 
-    /// The entry that counts the certificate against its share.
+    /// The entry that counts the certificate against its quota.
     pub(super) fn charge(&self) -> Option<OrderLimit> {
-        let share = self.charged_share().filter(|share| share.per_week.is_some())?;
-        Some(self.limit(self.spent(share, &self.name), unix_ms() + WEEK_MS))
+        let quota = self.charged_quota().filter(|quota| quota.per_week.is_some())?;
+        Some(self.limit(self.spent_scope(quota, &self.name), unix_ms() + WEEK_MS))
     }
 
-    fn spent(&self, share: &DelegationShare, name: &str) -> LimitScope {
+    fn spent_scope(&self, quota: &DelegationQuota, name: &str) -> LimitScope {
         let domain = registered_domain(&self.name).to_owned();
-        LimitScope::Spent { delegation: share.delegation.clone(), domain, name: name.to_owned() }
+        LimitScope::Spent { delegation: quota.delegation.clone(), domain, name: name.to_owned() }
     }
 
     fn limit(&self, scope: LimitScope, until_ms: u64) -> OrderLimit {
@@ -106,7 +106,7 @@ impl OrderSubject {
 
 impl OrderLimit {
     /// The limits that follow from the refusal of a request about a name.
-    pub(super) fn after(error: &OrderError, directory: &str, name: &str) -> Vec<Self> {
+    pub(super) fn from_refusal(error: &OrderError, directory: &str, name: &str) -> Vec<Self> {
         let Some(wait) = error.wait else { return Vec::new() };
 
         let own = LimitScope::Name(name.to_owned());
@@ -189,17 +189,17 @@ impl OrderLimits {
         }
 
         let waits = scopes.iter().filter_map(|scope| self.get(&subject.directory, scope));
-        waits.chain(self.exhausted_share(subject)).max_by_key(|limit| limit.until_ms).cloned()
+        waits.chain(self.exhausted_quota(subject)).max_by_key(|limit| limit.until_ms).cloned()
     }
 
     /// If an order's quota is used up, the charge whose expiry frees a place.
-    pub(super) fn exhausted_share(&self, subject: &OrderSubject) -> Option<&OrderLimit> {
-        let share = subject.charged_share()?;
-        let per_week = share.per_week?;
-        let own = subject.spent(share, &subject.name);
+    pub(super) fn exhausted_quota(&self, subject: &OrderSubject) -> Option<&OrderLimit> {
+        let quota = subject.charged_quota()?;
+        let per_week = quota.per_week?;
+        let own = subject.spent_scope(quota, &subject.name);
 
         // All names sort between these two.
-        let range = subject.spent(share, "")..subject.spent(share, "~");
+        let range = subject.spent_scope(quota, "")..subject.spent_scope(quota, "~");
         let charges = self.by_directory.get(&subject.directory)?.range(range).map(|(_, limit)| limit);
 
         let now_ms = unix_ms();
@@ -215,12 +215,12 @@ impl OrderLimits {
     }
 
     /// Whether an authority wants no requests at all for now.
-    pub(super) fn is_closed(&self, directory: &str) -> bool {
+    pub(super) fn is_authority_paused(&self, directory: &str) -> bool {
         self.get(directory, &LimitScope::All).is_some()
     }
 
     /// The limits that a peer should know before it orders a name. A reservation may be its own, and is left out.
-    pub(super) fn concerning(&self, name: &str) -> Vec<OrderLimit> {
+    pub(super) fn relevant_to(&self, name: &str) -> Vec<OrderLimit> {
         let own_domain = registered_domain(name);
         let applies = |limit: &&OrderLimit| match &limit.scope {
             LimitScope::All | LimitScope::NewNames => true,

@@ -192,7 +192,7 @@ impl<R: RemoteAccess> CertificateManager<R> {
     /// Catches up with the store and the tables, and reports. This needs no network.
     fn refresh<'a>(&mut self, tables: &'a ActiveTables) -> CertificateRequirements<'a> {
         let now_ms = unix_ms();
-        self.repository.arrange(tables);
+        self.repository.activate_best(tables);
         self.update_old_local_authority(tables);
 
         let requirements = CertificateRequirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
@@ -213,7 +213,7 @@ impl<R: RemoteAccess> CertificateManager<R> {
     fn update_old_local_authority(&mut self, tables: &ActiveTables) {
         let Some(authority) = self.store.shared_certificate(INNER_AUTHORITY) else { return };
         let is_in_use =
-            !self.local_authority.certificate.is_empty() || tables.others().any(|peer| peer.needs_old_authority);
+            !self.local_authority.certificate.is_empty() || tables.other_peers().any(|peer| peer.needs_old_authority);
         let is_kept = is_in_use && inner::has_old_form(&authority);
         self.store.has_old_local_authority.store(is_kept, Relaxed);
 
@@ -296,7 +296,7 @@ impl<R: RemoteAccess> CertificateManager<R> {
         for theirs in bundles.into_iter().flat_map(TlsCertificate::new) {
             let name = &theirs.bundle.name;
 
-            if self.needed.contains(name) && self.store.is_improved_by(&theirs, &tables) {
+            if self.needed.contains(name) && self.store.is_worth_keeping(&theirs, &tables) {
                 tracing::info!(name, from = host, "a certificate was fetched");
                 self.store.limits.lock().end_reservation(&theirs.bundle.origin, name);
                 let _ = self.repository.install(theirs.bundle, &tables);

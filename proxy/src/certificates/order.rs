@@ -83,7 +83,7 @@ impl<R: RemoteAccess> CertificateOrder<R> {
             self.store.limits.lock().extend(response.limits);
 
             for theirs in response.bundles.into_iter().flat_map(TlsCertificate::new) {
-                if theirs.bundle.name == *name && self.store.is_improved_by(&theirs, &self.tables) {
+                if theirs.bundle.name == *name && self.store.is_worth_keeping(&theirs, &self.tables) {
                     return Some(OrderOutcome::Obtained(theirs.bundle));
                 }
             }
@@ -127,7 +127,7 @@ impl<R: RemoteAccess> AcmeOrder<'_, R> {
                 Err(error) => error,
             };
 
-            let limits = OrderLimit::after(&error, &subject.directory, &subject.name);
+            let limits = OrderLimit::from_refusal(&error, &subject.directory, &subject.name);
             if !limits.is_empty() {
                 store.limits.lock().extend(limits.clone());
                 self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
@@ -221,7 +221,7 @@ impl<R: RemoteAccess> OrderHooks for AcmeOrder<'_, R> {
 
         // Every host hears of this before the authority looks. One that has not heard yet has published in time.
         let duration_ms = (POLL_TIMEOUT + cache_time(ttl_s)).as_millis() as u64;
-        let limits = vec![self.order.subject.cached_record(&name, duration_ms)];
+        let limits = vec![self.order.subject.dns_cache_limit(&name, duration_ms)];
         self.order.store.limits.lock().extend(limits.clone());
         self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
         Ok(())
@@ -232,7 +232,7 @@ impl<R: RemoteAccess> OrderHooks for AcmeOrder<'_, R> {
         let CertificateOrder { subject, store, .. } = self.order;
         self.records.lock().clear();
 
-        if store.limits.lock().exhausted_share(subject).is_some() {
+        if store.limits.lock().exhausted_quota(subject).is_some() {
             return Err(OrderError::new(ErrorKind::RateLimited, "its delegation has used up its share"));
         }
         let mut limits = Vec::from_iter(subject.charge());

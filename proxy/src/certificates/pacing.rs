@@ -34,7 +34,7 @@ impl OrderPacing {
             return false;
         }
 
-        if let Some(share) = subject.charged_share() {
+        if let Some(share) = subject.charged_quota() {
             self.claims.retain(|delegation, _| tables.delegations.contains_key(delegation));
 
             let cost = claim_interval_s(subject, tables);
@@ -51,7 +51,7 @@ impl OrderPacing {
     pub(super) fn refund(&mut self, subject: &OrderSubject, tables: &ActiveTables) {
         self.all.refund(1);
 
-        if let Some(bucket) = subject.charged_share().and_then(|share| self.claims.get_mut(&share.delegation)) {
+        if let Some(bucket) = subject.charged_quota().and_then(|share| self.claims.get_mut(&share.delegation)) {
             bucket.refund(claim_interval_s(subject, tables));
         }
     }

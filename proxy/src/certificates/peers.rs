@@ -80,7 +80,7 @@ pub(super) struct PeerResponse {
 
 /// The other hosts whose proxy runs.
 pub(super) fn running(tables: &ActiveTables) -> impl Iterator<Item = &ProxyPeer> {
-    tables.others().filter(|peer| peer.host.state == ProxyRunState::Running)
+    tables.other_peers().filter(|peer| peer.host.state == ProxyRunState::Running)
 }
 
 /// Handles the request of an authenticated peer.
@@ -97,11 +97,12 @@ pub(super) fn respond(mut request: PeerRequest, store: &CertificateStore) -> Pee
 
     // Orders are read first, so that one that ends meanwhile shows in at least one of the two lists.
     let ordering = request.names.iter().filter(|name| is_taken(name, directory, store)).cloned().collect();
-    let certificates = request.names.iter().flat_map(|name| store.held(name).into_iter().take(MAX_BUNDLES_PER_NAME));
+    let certificates =
+        request.names.iter().flat_map(|name| store.all_for_name(name).into_iter().take(MAX_BUNDLES_PER_NAME));
     let bundles = certificates.map(|certificate| certificate.bundle.clone()).collect();
 
     let limits = match (directory, request.names.first()) {
-        (Some(_), Some(name)) => store.limits.lock().concerning(name),
+        (Some(_), Some(name)) => store.limits.lock().relevant_to(name),
         _ => Vec::new(),
     };
     PeerResponse { bundles, ordering, limits }
@@ -109,7 +110,7 @@ pub(super) fn respond(mut request: PeerRequest, store: &CertificateStore) -> Pee
 
 /// Whether a peer should leave the order for a name to this host.
 fn is_taken(name: &str, directory: Option<&str>, store: &CertificateStore) -> bool {
-    let waits: Vec<OrderLimit> = store.limits.lock().concerning(name);
+    let waits: Vec<OrderLimit> = store.limits.lock().relevant_to(name);
 
     // 0.3.0 knows no limits, but it waits for an order.
     let must_wait = directory.is_none() && waits.iter().any(|limit| !matches!(limit.scope, LimitScope::Spent { .. }));
@@ -119,7 +120,7 @@ fn is_taken(name: &str, directory: Option<&str>, store: &CertificateStore) -> bo
         is_recent && directory.is_none_or(|directory| directory == order.directory)
     });
 
-    must_wait || is_collecting || store.ordering.lock().contains(name)
+    must_wait || is_collecting || store.orders_in_flight.lock().contains(name)
 }
 
 /// This host's end of the channel, as client and as server.
@@ -217,7 +218,7 @@ fn create_identity(storage: &StateDirectory) -> Result<TlsCertificate> {
 
 /// The fingerprint of the peer that has an address.
 fn fingerprint_at(address: IpAddr, tables: &ActiveTables) -> Option<String> {
-    let peer = tables.others().find(|peer| peer.host.addresses.contains(&address))?;
+    let peer = tables.other_peers().find(|peer| peer.host.addresses.contains(&address))?;
     Some(peer.key.clone())
 }
 
@@ -302,7 +303,7 @@ mod tests {
     #[test]
     fn request_of_an_older_proxy_is_understood() {
         let store = CertificateStore::default();
-        store.ordering.lock().insert("a.test".to_owned());
+        store.orders_in_flight.lock().insert("a.test".to_owned());
         let request = r#"{"names":["a.test"],"proof":{"name":"b.test","key_authorization":"token.key"}}"#;
 
         let response = respond(serde_json::from_str(request).unwrap(), &store);

@@ -15,7 +15,7 @@ use crate::tables::{ActiveTables, CompiledSite};
 const FILE: &str = "plain";
 
 pub(super) fn load(store: &CertificateStore, storage: &StateDirectory) {
-    store.plain.store(Arc::new(storage.load(FILE).unwrap_or_default()));
+    store.plain_http_sites.store(Arc::new(storage.load(FILE).unwrap_or_default()));
 }
 
 /// Brings the record up to date. Returns the sites that speak plain HTTP only because they wait.
@@ -38,13 +38,13 @@ pub(super) fn update<'a>(store: &CertificateStore, storage: &StateDirectory, tab
         }
     }
 
-    if plain != **store.plain.load() {
+    if plain != **store.plain_http_sites.load() {
         if let Err(error) = storage.save(FILE, &plain) {
             tracing::warn!(%error, "the list of plain sites is not saved");
             // The old list may name a site that has a certificate now.
             storage.remove(FILE);
         }
-        store.plain.store(Arc::new(plain));
+        store.plain_http_sites.store(Arc::new(plain));
     }
     waiting
 }

@@ -28,7 +28,7 @@ pub(super) fn order_delay(name: &str, tables: &ActiveTables) -> Duration {
         !is_authority(name) && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == AcmeChallenge::Dns);
 
     tables
-        .others()
+        .other_peers()
         .filter(|peer| rank(name, &peer.host.name) < own_rank)
         .map(|peer| match peer.host.state {
             ProxyRunState::Running if needs_dns && !peer.has_dns_provider => Duration::ZERO,
@@ -66,14 +66,14 @@ pub(super) fn compare_for_serving(left: &TlsCertificate, right: &TlsCertificate,
     let now_ms = unix_ms();
     let required = required_origin(&left.bundle.name, tables);
 
-    let merits = |certificate: &TlsCertificate| {
+    let preference = |certificate: &TlsCertificate| {
         let origin = &certificate.bundle.origin;
         let is_valid = now_ms < certificate.valid_ms.end;
         let is_trusted = TrustLevel::of(origin) != TrustLevel::Staging;
         let is_secret = !is_compromised(certificate, tables);
         (is_valid, is_trusted, is_secret, required.as_ref() == Some(origin), certificate.valid_ms.start)
     };
-    merits(left).cmp(&merits(right))
+    preference(left).cmp(&preference(right))
 }
 
 fn is_compromised(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {

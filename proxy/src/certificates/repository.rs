@@ -1,4 +1,4 @@
-//! Keeps the shared certificates: for each name, the newest from each directory, until it expires.
+//! Saves the certificates that the hosts of a proxy share: for each name, the newest from each ACME directory, until it expires.
 //!
 //! The best is active, and is saved where 0.3.0 looks for it. The others are *spare*, so that a return to their
 //! authority needs no order.
@@ -41,7 +41,7 @@ impl CertificateRepository {
     pub(super) fn load(&self) {
         for bundle in [&self.active, &self.spare].into_iter().flat_map(StateDirectory::load_all::<PemBundle>) {
             let name = bundle.name.clone();
-            let mut held = self.store.held(&name);
+            let mut held = self.store.all_for_name(&name);
             let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || is_authority(&name));
             if is_known {
                 continue;
@@ -53,7 +53,7 @@ impl CertificateRepository {
                 Some(_) => {}
                 None => held.push(saved),
             }
-            self.store.set_held(&name, held);
+            self.store.set_all_for_name(&name, held);
         }
     }
 
@@ -62,22 +62,22 @@ impl CertificateRepository {
         bundle.known_to.extend(host_ids(tables).cloned());
         let name = bundle.name.clone();
 
-        let mut held = self.store.held(&name);
+        let mut held = self.store.all_for_name(&name);
         held.retain(|own| own.bundle.origin != bundle.origin && !is_authority(&name));
         held.push(Arc::new(TlsCertificate::new(bundle)?));
         held.sort_by(|left, right| ranking::compare_for_serving(right, left, tables));
 
-        self.store.set_held(&name, held);
+        self.store.set_all_for_name(&name, held);
         self.save(&name);
         Ok(())
     }
 
     /// Applies the best certificate of each name, and records that new hosts may have the keys.
-    pub(super) fn arrange(&mut self, tables: &ActiveTables) {
+    pub(super) fn activate_best(&mut self, tables: &ActiveTables) {
         let names: Vec<String> = self.store.shared.read().keys().cloned().collect();
 
         for name in names {
-            let held = self.store.held(&name);
+            let held = self.store.all_for_name(&name);
             for (position, certificate) in held.iter().enumerate() {
                 let is_better = position > 0 && ranking::compare_for_serving(certificate, &held[0], tables).is_gt();
                 if is_better || host_ids(tables).any(|id| !certificate.bundle.known_to.contains(id)) {
@@ -91,7 +91,7 @@ impl CertificateRepository {
         }
     }
 
-    /// Removes the expired certificates, except those in effect that a site needs.
+    /// Removes the expired certificates, except the active ones that a site needs.
     pub(super) fn remove_expired(&mut self, is_needed: impl Fn(&str) -> bool, now_ms: u64) {
         let mut spare = self.store.spare.write();
         spare.retain(|_, certificates| {
@@ -132,7 +132,7 @@ impl CertificateRepository {
 
     /// A certificate that changes places gets its new file before it loses the old one.
     fn write_files(&self, name: &str) -> io::Result<()> {
-        let held = self.store.held(name);
+        let held = self.store.all_for_name(name);
         let Some((best, others)) = held.split_first() else { return Ok(()) };
 
         for other in others {

@@ -1,4 +1,5 @@
 //! Works out which shared certificates the sites need, and which sites have a fault that no order can fix.
+//! A *shared* certificate is one that the hosts of a proxy copy from each other: one ordered by ACME, or one of the proxy's own CAs.
 
 mod orders;
 
@@ -13,7 +14,7 @@ use super::backoff::{DefinitionsHash, OrderBackoff};
 use super::expected::MissingFile;
 use super::inner::{is_authority, local_authorities};
 use super::journal::OrderStage;
-use super::limits::{DelegationShare, OrderPurpose, OrderSubject};
+use super::limits::{DelegationQuota, OrderPurpose, OrderSubject};
 use super::store::CertificateStore;
 use crate::tables::{ActiveTables, CompiledSite};
 use crate::tls;
@@ -42,7 +43,7 @@ pub(super) struct CertificateRequirements<'a> {
 pub(super) struct OrderRequirement {
     pub(super) definitions: DefinitionsHash,
     /// Present if only labels ask for the name.
-    pub(super) share: Option<DelegationShare>,
+    pub(super) quota: Option<DelegationQuota>,
     /// The failing wildcard that the name stands in for.
     pub(super) instead_of: Option<String>,
 }
@@ -106,7 +107,7 @@ impl<'a> CertificateRequirements<'a> {
     }
 
     /// Describes the next order for a name.
-    pub(super) fn subject(&self, name: &str, store: &CertificateStore) -> OrderSubject {
+    pub(super) fn order_subject(&self, name: &str, store: &CertificateStore) -> OrderSubject {
         let directory = if is_authority(name) { "" } else { &self.directory };
         let current = store.issued_by(name, directory);
 
@@ -115,12 +116,12 @@ impl<'a> CertificateRequirements<'a> {
             _ if current.is_some() => OrderPurpose::Renewal,
             _ => OrderPurpose::FirstCertificate,
         };
-        let share = self.shared.get(name).and_then(|requirement| requirement.share.clone());
-        OrderSubject { directory: directory.to_owned(), name: name.to_owned(), purpose, share }
+        let quota = self.shared.get(name).and_then(|requirement| requirement.quota.clone());
+        OrderSubject { directory: directory.to_owned(), name: name.to_owned(), purpose, quota }
     }
 
     fn require_inner_authority(&mut self, site: &CompiledSite, tables: &ActiveTables) -> Result<(), SiteFault> {
-        if !tables.signs(site) {
+        if !tables.is_signed_by_own_ca(site) {
             return Err(SiteFault::OutsideInnerDomain);
         }
 

@@ -112,7 +112,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
 
         for (name, requirement) in &requirements.shared {
             let Some(renewal) = self.renewals.get_mut(name) else { continue };
-            let subject = requirements.subject(name, self.store);
+            let subject = requirements.order_subject(name, self.store);
             let held = self.store.issued_by(name, &subject.directory).or_else(|| self.store.shared_certificate(name));
 
             match renewal.check(&subject, held, tables) {
@@ -128,7 +128,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
         // Names that keep failing must not crowd out those that have not been tried.
         due.sort_by_key(|(subject, _)| {
             let failures = self.backoff.failure(&subject.name).map(|failure| failure.count);
-            (subject.purpose, subject.share.is_some(), !subject.name.starts_with('*'), failures)
+            (subject.purpose, subject.quota.is_some(), !subject.name.starts_with('*'), failures)
         });
         for (subject, requirement) in due {
             if self.may_start(&subject, requirement) && self.pacing.admit(&subject, tables) {
@@ -151,8 +151,8 @@ impl<R: RemoteAccess> OrderScheduler<R> {
             return false;
         }
 
-        let claims = self.running_orders().filter(|(other, _)| other.charged_share().is_some());
-        if subject.charged_share().is_some() && claims.count() >= MAX_CLAIM_JOBS {
+        let claims = self.running_orders().filter(|(other, _)| other.charged_quota().is_some());
+        if subject.charged_quota().is_some() && claims.count() >= MAX_CLAIM_JOBS {
             return false;
         }
 
@@ -203,7 +203,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
         };
 
         self.renewals.entry(name.clone()).or_default().start();
-        self.store.ordering.lock().insert(name.clone());
+        self.store.orders_in_flight.lock().insert(name.clone());
         let running = RunningJob::Order { subject: subject.clone(), requirement, inputs: Box::new(inputs) };
         self.running.insert(without_wildcard(&name).to_owned(), running);
 
@@ -226,7 +226,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
 
     /// The client for a directory, if there is room for a job and the authority takes requests.
     fn idle_client(&self, directory: &str) -> Option<Arc<AcmeClient<R>>> {
-        let is_open = self.jobs.len() < MAX_JOBS && !self.store.limits.lock().is_closed(directory);
+        let is_open = self.jobs.len() < MAX_JOBS && !self.store.limits.lock().is_authority_paused(directory);
         self.clients.get(directory).filter(|_| is_open).cloned()
     }
 
@@ -317,7 +317,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
         };
 
         // The certificate is installed first, so that a peer always sees either it or the order.
-        self.store.ordering.lock().remove(&name);
+        self.store.orders_in_flight.lock().remove(&name);
         if let Some(renewal) = self.renewals.get_mut(&name) {
             renewal.finish_order();
         }
@@ -337,7 +337,7 @@ impl<R: RemoteAccess> OrderScheduler<R> {
         }
 
         if why.wait.is_some_and(|wait| wait.scope == WaitScope::All) {
-            self.store.limits.lock().extend(OrderLimit::after(&why, &order.directory, &order.name));
+            self.store.limits.lock().extend(OrderLimit::from_refusal(&why, &order.directory, &order.name));
         }
         let delay_ms = (unix_ms().saturating_sub(order.placed_ms) / 2).max(MIN_DEACTIVATION_DELAY_MS);
         let deactivate_at_ms = why.wait.map_or(0, |wait| wait.until_ms).max(unix_ms() + delay_ms);

@@ -1,4 +1,4 @@
-//! The certificates in effect, and the choice of one for a handshake.
+//! The active certificates (from files, from ACME, or issued by the proxy's own CAs), and the choice of one for a handshake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,14 +32,14 @@ pub(crate) struct CertificateStore {
     pub(super) expected: ArcSwap<ExpectedFiles>,
     /// The certificates that the hosts share: one for each name that is ordered by ACME, and the proxy's own authorities.
     pub(super) shared: RwLock<CertificatesByName>,
-    /// Further certificates for those names, from other directories.
+    /// Further certificates for those names, from other ACME directories.
     pub(super) spare: RwLock<BTreeMap<String, Vec<Arc<TlsCertificate>>>>,
     pub(super) journal: Mutex<OrderJournal>,
     pub(super) limits: Mutex<OrderLimits>,
     /// The sites that have spoken plain HTTP, and have had no certificate since.
-    pub(super) plain: ArcSwap<BTreeSet<String>>,
+    pub(super) plain_http_sites: ArcSwap<BTreeSet<String>>,
     /// The names for which this host has an order in flight.
-    pub(crate) ordering: Mutex<BTreeSet<String>>,
+    pub(crate) orders_in_flight: Mutex<BTreeSet<String>>,
     pub(crate) challenges: PendingChallenges,
     /// Whether the inner authority's key signs the local names too, as in 0.5.0.
     pub(super) has_old_local_authority: AtomicBool,
@@ -52,8 +52,11 @@ impl CertificateStore {
     pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &ActiveTables) -> CertificateSource {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
-        let available =
-            AvailableSources { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
+        let available = AvailableSources {
+            has_file,
+            is_inner: tables.is_signed_by_own_ca(site),
+            has_acme: tables.settings.acme.is_some(),
+        };
         let name = validated_name(&site.name, tables.settings.acme.as_ref());
 
         if file.is_some() || self.expected.load().reason(site, host, tables).is_some() {
@@ -77,7 +80,7 @@ impl CertificateStore {
         awaits_acme
             && !needs_tls
             && !site.is_inner
-            && self.plain.load().contains(&site.name)
+            && self.plain_http_sites.load().contains(&site.name)
             && self.expected.load().reason(site, host, tables).is_none()
             && self.pick(Some(site), host, tables).is_none()
     }
@@ -132,24 +135,24 @@ impl CertificateStore {
     }
 
     /// All shared certificates of a name, beginning with the active one.
-    pub(super) fn held(&self, name: &str) -> Vec<Arc<TlsCertificate>> {
+    pub(super) fn all_for_name(&self, name: &str) -> Vec<Arc<TlsCertificate>> {
         let spare = self.spare.read().get(name).cloned().unwrap_or_default();
         self.shared_certificate(name).into_iter().chain(spare).collect()
     }
 
     /// Applies the first of a name's certificates, and keeps the others as spares.
-    pub(super) fn set_held(&self, name: &str, certificates: Vec<Arc<TlsCertificate>>) {
+    pub(super) fn set_all_for_name(&self, name: &str, certificates: Vec<Arc<TlsCertificate>>) {
         let mut certificates = certificates.into_iter();
         self.shared.write().extend(certificates.next().map(|best| (name.to_owned(), best)));
         self.spare.write().insert(name.to_owned(), certificates.collect());
     }
 
     pub(super) fn issued_by(&self, name: &str, origin: &str) -> Option<Arc<TlsCertificate>> {
-        self.held(name).into_iter().find(|certificate| certificate.bundle.origin == origin)
+        self.all_for_name(name).into_iter().find(|certificate| certificate.bundle.origin == origin)
     }
 
     /// Whether a peer's certificate is worth keeping.
-    pub(super) fn is_improved_by(&self, theirs: &TlsCertificate, tables: &ActiveTables) -> bool {
+    pub(super) fn is_worth_keeping(&self, theirs: &TlsCertificate, tables: &ActiveTables) -> bool {
         let name = &theirs.bundle.name;
 
         // It would be removed at once as an expired spare, and then fetched again.

@@ -53,9 +53,9 @@ fn free_space(clients: &ClientLimiter) {
 
     let mut total_bytes: u64 = allocations.iter().map(|allocation| allocation.size as u64).sum();
     let mut ranking = EvictionRanking::new(allocations.into_iter(), now_ms());
-    clients
-        .incidents
-        .note(OverloadLimit::Disk, || ranking.largest_users(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
+    clients.incidents.note(OverloadLimit::Disk, || {
+        ranking.describe_largest_clients(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20)))
+    });
     while total_bytes > DISK_BUDGET_BYTES
         && let Some(freed_bytes) = ranking.evict_above(0)
     {

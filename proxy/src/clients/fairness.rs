@@ -1,6 +1,6 @@
 //! Chooses the connection or request to evict when the proxy is at a limit and a new one (the *newcomer*) arrives.
 //!
-//! Ranking all users takes a pass over all of them. One ranking therefore serves every newcomer of a short period, so
+//! Ranking all clients takes a pass over all of them. One ranking therefore serves every newcomer of a short period, so
 //! that a flood costs little.
 
 use std::cmp::Reverse;
@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 use super::permits::{ClientId, ConnectionPermit, RequestPermit};
 
 /// How long a ranking is used.
-const CURRENT_MS: u64 = 100;
+const RANKING_LIFETIME_MS: u64 = 100;
 /// The silence after which anybody's connection counts as idle. Until then, its next request may well be on the way.
 const IDLE_MS: u64 = 5000;
-/// A user is small beside a group that has this many times as much in excess.
+/// A client is small beside a group that has this many times as much in excess.
 const SMALL_SHARE: usize = 8;
 /// The most clients that a report names.
 const MAX_NAMED: usize = 8;
@@ -52,7 +52,7 @@ impl From<&Arc<ConnectionPermit>> for Allocation {
         let group = client.is_outsider().then_some(ClientGroup::Outsiders);
         let owner = AllocationOwner::Connection(Arc::downgrade(permit));
 
-        // A proxy in front carries many clients, so it never counts as a large user.
+        // A proxy in front carries many clients, so it never counts as a large client.
         let size = if permit.is_intermediary.load(Relaxed) { 0 } else { 1 };
         Self { owner, client, group, active_ms: permit.active_ms.load(Relaxed), size }
     }
@@ -69,7 +69,7 @@ impl From<&Arc<RequestPermit>> for Allocation {
 }
 
 impl Allocation {
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn has_same_owner(&self, other: &Self) -> bool {
         match (&self.owner, &other.owner) {
             (AllocationOwner::Connection(own), AllocationOwner::Connection(other)) => own.ptr_eq(other),
             (AllocationOwner::Request(own), AllocationOwner::Request(other)) => own.ptr_eq(other),
@@ -115,7 +115,7 @@ impl Allocation {
 /// The clients that use one resource. In each of its lists, the last allocation is evicted first.
 #[derive(Debug, Default)]
 pub(super) struct EvictionRanking {
-    made_ms: u64,
+    created_ms: u64,
     shares: HashMap<IpAddr, ClientShare>,
     by_size: BTreeSet<(usize, IpAddr)>,
     idle: Vec<Allocation>,
@@ -137,7 +137,7 @@ impl EvictionRanking {
             (allocation.idle_connection().is_some(), allocation.size, Reverse(allocation.active_ms))
         });
 
-        let mut ranking = Self { made_ms: now_ms, excess: excess_of_largest_group(&allocations), ..Self::default() };
+        let mut ranking = Self { created_ms: now_ms, excess: excess_of_largest_group(&allocations), ..Self::default() };
         for allocation in allocations {
             let share = ranking.shares.entry(allocation.client.address).or_default();
             share.size += allocation.size;
@@ -149,14 +149,15 @@ impl EvictionRanking {
     }
 
     pub(super) fn is_current(&self, now_ms: u64) -> bool {
-        now_ms < self.made_ms + CURRENT_MS
+        now_ms < self.created_ms + RANKING_LIFETIME_MS
     }
 
     /// Evicts one allocation for the newcomer's sake, and returns whether any had to give way.
     pub(super) fn evict_for(&mut self, newcomer: Allocation) -> bool {
         let own_size = self.held_by(newcomer.client.address) + 1;
-        let has_evicted =
-            self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer, own_size);
+        let has_evicted = self.evict_idle()
+            || self.evict_larger_client(&newcomer, own_size)
+            || self.evict_excess(&newcomer, own_size);
 
         if has_evicted {
             self.change_share(newcomer.client.address, |share| {
@@ -167,7 +168,7 @@ impl EvictionRanking {
         has_evicted
     }
 
-    /// Evicts an allocation of the largest user if that has more than `size`, and returns the size of the allocation.
+    /// Evicts an allocation of the largest client if that has more than `size`, and returns the size of the allocation.
     pub(super) fn evict_above(&mut self, size: usize) -> Option<usize> {
         loop {
             let &(_, address) = self.by_size.last().filter(|(largest, _)| *largest > size)?;
@@ -183,8 +184,8 @@ impl EvictionRanking {
         }
     }
 
-    /// Names the largest users with their sizes.
-    pub(super) fn largest_users(&self, show_size: impl Fn(usize) -> String) -> String {
+    /// Names the largest clients with their sizes.
+    pub(super) fn describe_largest_clients(&self, show_size: impl Fn(usize) -> String) -> String {
         let mut names = Vec::new();
         for (size, address) in self.by_size.iter().rev().take(MAX_NAMED) {
             let allocation = self.shares.get(address).and_then(|share| share.allocations.first());
@@ -217,7 +218,7 @@ impl EvictionRanking {
     }
 
     /// Anybody can be an outsider, so one never ends the work of the cluster's own clients.
-    fn evict_larger_user(&mut self, newcomer: &Allocation, own_size: usize) -> bool {
+    fn evict_larger_client(&mut self, newcomer: &Allocation, own_size: usize) -> bool {
         let largest = self.by_size.last().and_then(|(_, address)| self.shares.get(address)?.allocations.first());
         if newcomer.client.is_outsider() && largest.is_some_and(|allocation| !allocation.client.is_outsider()) {
             return false;
@@ -225,7 +226,7 @@ impl EvictionRanking {
         self.evict_above(own_size).is_some()
     }
 
-    /// Only a small user may take the place of a group's member. A large one could otherwise oust them one by one.
+    /// Only a small client may take the place of a group's member. A large one could otherwise oust them one by one.
     fn evict_excess(&mut self, newcomer: &Allocation, own_size: usize) -> bool {
         if newcomer.client.is_outsider() || own_size * SMALL_SHARE > self.excess.len().max(SMALL_SHARE) {
             return false;
@@ -249,7 +250,7 @@ impl EvictionRanking {
         result
     }
 
-    /// The connections that have been silent for a while, and those on which a large user has just got a response.
+    /// The connections that have been silent for a while, and those on which a large client has just got a response.
     fn idle_connections(&self, now_ms: u64) -> Vec<Allocation> {
         let largest = self.by_size.last().map_or(0, |(size, _)| *size);
         let is_large = |allocation: &Allocation| self.shares[&allocation.client.address].size * 2 > largest;

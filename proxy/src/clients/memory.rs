@@ -69,14 +69,15 @@ impl MemoryUsage {
         let in_mib = |bytes: usize| format!("{} MiB", bytes.div_ceil(1 << 20));
         if self.total_bytes <= budget_bytes {
             if self.is_short_of(budget_bytes) {
-                let rank = || EvictionRanking::new(self.allocations.into_iter(), now_ms()).largest_users(in_mib);
+                let rank =
+                    || EvictionRanking::new(self.allocations.into_iter(), now_ms()).describe_largest_clients(in_mib);
                 incidents.note(OverloadLimit::Windows { budget_bytes }, rank);
             }
             return;
         }
 
         let mut ranking = EvictionRanking::new(self.allocations.into_iter(), now_ms());
-        incidents.note(OverloadLimit::Memory { budget_bytes }, || ranking.largest_users(in_mib));
+        incidents.note(OverloadLimit::Memory { budget_bytes }, || ranking.describe_largest_clients(in_mib));
 
         while self.total_bytes > budget_bytes
             && let Some(freed_bytes) = ranking.evict_above(0)

@@ -1,4 +1,4 @@
-//! The places of connections and requests within the limits. Each counts until it is dropped.
+//! Permits for connections and requests. Each counts against the proxy's limits until it is dropped, and carries the signal to evict it.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -123,7 +123,7 @@ impl ConnectionPermit {
             connection: Arc::clone(self),
             version,
             head_bytes,
-            origin: OnceLock::new(),
+            forwarded_client: OnceLock::new(),
             admission: OnceLock::new(),
             site_id: AtomicUsize::new(0),
             pool_id: AtomicUsize::new(0),
@@ -217,7 +217,7 @@ pub(crate) struct RequestPermit {
     version: Version,
     pub(super) head_bytes: usize,
     /// The client that a trusted proxy in front has named.
-    pub(crate) origin: OnceLock<IpAddr>,
+    pub(crate) forwarded_client: OnceLock<IpAddr>,
     /// Set once it has passed the guards of a site.
     pub(crate) admission: OnceLock<AnyAdmission>,
     /// The identity of its site; 0 while it has none.
@@ -275,7 +275,7 @@ impl RequestPermit {
     }
 
     pub(super) fn client(&self) -> ClientId {
-        self.origin.get().map_or_else(|| self.connection.client(), |address| ClientId::public(*address))
+        self.forwarded_client.get().map_or_else(|| self.connection.client(), |address| ClientId::public(*address))
     }
 
     pub(super) fn body_bytes(&self) -> usize {

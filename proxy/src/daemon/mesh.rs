@@ -105,7 +105,7 @@ impl TablesSubscriber for MeshSubscriber {
         let local_pools = self.shared.tickets.local_pools.sweep(now_ms);
         FailureReport::of_mesh(&self.shared.tables.load(), &local_pools, now_ms).publish(&self.shared.status);
 
-        self.shared.status.set_problems("issuers", self.shared.issuers.problems());
+        self.shared.status.set_problems("issuers", self.shared.token_issuers.problems());
         self.shared.status.set_problems("warnings", self.shared.fallbacks());
         let overload = self.shared.clients.problems(DeploymentKind::Mesh, &self.shared.tables.load().settings);
         self.shared.status.set_problems("clients", overload);

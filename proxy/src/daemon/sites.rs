@@ -98,10 +98,10 @@ impl TablesSubscriber for SitesSubscriber {
             status.set_problems("tables", self.compiler.problems());
             let tables = self.shared.tables.load();
             FailureReport::of_sites(&tables, now_ms())
-                .with_missing_keys(&tables, self.shared.issuers.without_keys())
+                .with_missing_keys(&tables, self.shared.token_issuers.without_keys())
                 .publish(status);
         }
-        status.set_problems("issuers", self.shared.issuers.problems());
+        status.set_problems("issuers", self.shared.token_issuers.problems());
         status.set_problems("warnings", self.shared.fallbacks());
 
         let tables = self.shared.tables.load();

@@ -241,22 +241,22 @@ async fn new_filter_or_reconnect_outdates_the_checks_of_tickets() {
     let tickets = &proxy.shared.tickets;
     answer_lookups(tickets, &["10.0.0.1", "10.0.0.1"]);
     let ticket = tickets.get(MeshSide::Server.ticket(Ipv4Addr::UNSPECIFIED.into(), 1), 0).unwrap();
-    tickets.ask(&ticket).await.unwrap();
+    tickets.resolve(&ticket).await.unwrap();
 
     queue_filter(1);
     proxy.follower.poll();
-    assert!(tickets.known(&ticket).is_none());
+    assert!(tickets.cached(&ticket).is_none());
 
-    tickets.ask(&ticket).await.unwrap();
+    tickets.resolve(&ticket).await.unwrap();
     queue_filter(1);
     proxy.follower.poll();
-    assert!(tickets.known(&ticket).is_some());
+    assert!(tickets.cached(&ticket).is_some());
 
     // The daemon closes the connection, and its successor has the same revision.
     proxy.follower.poll();
     queue_filter(1);
     proxy.follower.poll();
-    assert!(tickets.known(&ticket).is_none());
+    assert!(tickets.cached(&ticket).is_none());
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn replaced_proxy_reports_neither_state_nor_connections() {
     let daemon = FakeDaemon::start();
     let shared = shared();
     shared.status.change_state(|state| state.is_serving = true);
-    shared.enter(ProcessStage::Replaced);
+    shared.enter_stage(ProcessStage::Replaced);
 
     daemon.queue_acknowledgements(1);
     DaemonReporter::new(shared, &daemon.socket, call::proxy::Report).report().unwrap();

@@ -135,12 +135,13 @@ impl ControllerFollower {
         let tables = Arc::new(self.compiler.compile(update, &shared.tables.load(), now_ms()));
         shared.activate(Arc::clone(&tables));
         let port_problems = self.ports.follow(shared, &tables);
-        shared.enter(ProcessStage::Serving);
+        shared.enter_stage(ProcessStage::Serving);
         self.compiler.sweep(now_ms());
 
         let upstreams = FailureReport::of_gateway(&tables, now_ms());
         let overload = shared.clients.problems(DeploymentKind::Gateway, &tables.settings);
-        let problems = self.compiler.problems().chain(port_problems).chain(overload).chain(shared.issuers.problems());
+        let problems =
+            self.compiler.problems().chain(port_problems).chain(overload).chain(shared.token_issuers.problems());
         let problems: Vec<_> = problems.chain(shared.fallbacks()).chain(upstreams.problems).take(MAX_SHOWN).collect();
         shared.status.set_problems("tables", problems.clone());
 

@@ -68,13 +68,13 @@ async fn serve_until(
     }
     if shared.has_reached(ProcessStage::Serving) {
         // Other pods serve on, so busy clients are told in an answer to connect anew.
-        shared.enter(ProcessStage::Leaving);
+        shared.enter_stage(ProcessStage::Leaving);
         sleep(shutdown_delay).await;
     }
 }
 
 async fn drain(shared: &SharedState) {
-    shared.enter(ProcessStage::Replaced);
+    shared.enter_stage(ProcessStage::Replaced);
     let drained = async {
         while shared.clients.connections.load(Relaxed) > 0 || shared.observers.unwritten.load(Relaxed) > 0 {
             sleep(Duration::from_millis(50)).await;
@@ -102,7 +102,7 @@ pub(crate) async fn answer_probes(shared: &SharedState) -> Result<()> {
 
 /// Waits until the first routes are active, because the kubelet takes the open port for readiness.
 async fn open_ready_port(shared: &SharedState) -> Result<TcpListener> {
-    shared.reach(ProcessStage::Serving).await;
+    shared.wait_for_stage(ProcessStage::Serving).await;
     let listener = crate::serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, READY_PORT)))?;
     rustix::net::listen(&listener, PROBE_BACKLOG)?;
     listener.set_nonblocking(true)?;

@@ -1,4 +1,5 @@
-//! Shows what the proxy does: counters, the access log, taps and spans. Each loses lines rather than slow a request.
+//! Shows what the proxy does: metrics, the access log, taps (live streams of finished requests, sent to the daemon) and tracing spans.
+//! The last three drop entries rather than slow a request.
 
 mod event;
 mod metrics;
@@ -11,5 +12,5 @@ pub(crate) use event::ProxyEvent;
 pub(crate) use metrics::MetricSeries;
 pub(crate) use record::RequestRecord;
 pub(crate) use routes::RouteTotals;
-pub(crate) use sinks::{RequestObservers, SinkInterest};
+pub(crate) use sinks::{EnabledSinks, RequestObservers};
 pub(crate) use spans::{OtlpCollector, SpanExporter, SpanIds};

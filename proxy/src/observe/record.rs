@@ -9,7 +9,7 @@ use overlay_routes::{Reason, Rule};
 use tokio::time::Instant;
 
 use super::metrics::MetricSeries;
-use super::sinks::{RequestObservers, SinkInterest};
+use super::sinks::{EnabledSinks, RequestObservers};
 use crate::clock::unix_ms;
 
 #[derive(Debug)]
@@ -30,16 +30,16 @@ pub(crate) struct RequestRecord {
 #[derive(Debug)]
 struct RequestDetails {
     line: RequestLine,
-    interest: SinkInterest,
+    sinks: EnabledSinks,
 }
 
 impl RequestRecord {
-    pub(crate) fn new(observers: &'static RequestObservers, started: Instant, interest: SinkInterest) -> Self {
-        let needs_details = interest.is_logged || interest.is_tapped || interest.is_audited || interest.span.is_some();
+    pub(crate) fn new(observers: &'static RequestObservers, started: Instant, sinks: EnabledSinks) -> Self {
+        let needs_details = sinks.is_logged || sinks.is_tapped || sinks.is_audited || sinks.span.is_some();
         let details = needs_details.then(|| {
             let at = Some(Timestamp::from_unix_ms(unix_ms()));
-            let trace_id = interest.span.map(|ids| ids.trace_id());
-            Box::new(RequestDetails { line: RequestLine { at, trace_id, ..RequestLine::default() }, interest })
+            let trace_id = sinks.span.map(|ids| ids.trace_id());
+            Box::new(RequestDetails { line: RequestLine { at, trace_id, ..RequestLine::default() }, sinks })
         });
         Self {
             observers,
@@ -63,7 +63,7 @@ impl RequestRecord {
     /// Has it written to the access log, even if that is off.
     pub(crate) fn force_log(&mut self) {
         if let Some(details) = &mut self.details {
-            details.interest.is_logged = true;
+            details.sinks.is_logged = true;
         }
     }
 
@@ -119,10 +119,10 @@ impl Drop for RequestRecord {
         }
 
         if let Some(details) = self.details.take() {
-            let RequestDetails { mut line, interest } = *details;
+            let RequestDetails { mut line, sinks } = *details;
             line.sent_bytes = self.sent_bytes;
             line.duration_us = self.started.elapsed().as_micros() as u64;
-            self.observers.deliver(Box::new(line), interest);
+            self.observers.deliver(Box::new(line), sinks);
         }
     }
 }

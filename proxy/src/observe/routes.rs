@@ -33,7 +33,7 @@ pub(crate) struct RouteTotals {
 
 impl RouteMetrics {
     /// Keeps counters for the objects of these rules, and for no others.
-    pub(crate) fn follow<'a>(&self, rules: impl Iterator<Item = &'a Rule>) {
+    pub(crate) fn update_routes<'a>(&self, rules: impl Iterator<Item = &'a Rule>) {
         self.rest.get_or_init(MetricSeries::default);
         let before = self.by_object.load();
         let (known, new): (Vec<_>, Vec<_>) = rules.filter_map(object_of).partition(|name| before.contains_key(*name));
@@ -89,8 +89,8 @@ mod tests {
         let rule = |number| Rule { name: Some(format!("Ingress a/n{number} path /")), ..Rule::default() };
         let rules: Vec<Rule> = (0..=MAX_ROUTES).map(rule).collect();
         let metrics = RouteMetrics::default();
-        metrics.follow(rules.last().into_iter());
-        metrics.follow(rules.iter());
+        metrics.update_routes(rules.last().into_iter());
+        metrics.update_routes(rules.iter());
 
         assert!(metrics.of(&rules[MAX_ROUTES]).is_some());
         assert_eq!(rules.iter().filter_map(|rule| metrics.of(rule)).count(), MAX_ROUTES);

@@ -1,4 +1,4 @@
-//! The bounded queues into which finished requests go.
+//! The sinks for finished requests, each a bounded queue: the access log, the tap (a live stream to the daemon) and the span exporter.
 
 use std::io::{self, BufWriter, Write as _};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const MAX_TAP_LINES: usize = 200;
 
 /// The places that want a request's details.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SinkInterest {
+pub(crate) struct EnabledSinks {
     pub(crate) is_logged: bool,
     pub(crate) is_tapped: bool,
     /// Whether a rule on audit may ask for it to be logged.
@@ -58,15 +58,15 @@ impl RequestObservers {
         Ok((Self { metrics, routes, general, unwritten, log, tap: Mutex::default(), spans }, SpanExporter(finished)))
     }
 
-    pub(super) fn deliver(&self, line: Box<RequestLine>, interest: SinkInterest) {
-        if interest.is_tapped {
+    pub(super) fn deliver(&self, line: Box<RequestLine>, sinks: EnabledSinks) {
+        if sinks.is_tapped {
             let (lines, lost) = &mut *self.tap.lock();
             if lines.len() < MAX_TAP_LINES { lines.push(*line.clone()) } else { *lost += 1 }
         }
-        if let Some(ids) = interest.span {
+        if let Some(ids) = sinks.span {
             self.general.add(ProxyEvent::SpanLost, self.spans.try_send((ids, line.clone())).is_err().into());
         }
-        if interest.is_logged {
+        if sinks.is_logged {
             self.unwritten.fetch_add(1, Relaxed);
             if self.log.try_send(line).is_err() {
                 self.unwritten.fetch_sub(1, Relaxed);

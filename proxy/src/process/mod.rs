@@ -248,7 +248,7 @@ impl RunningProcess<'_> {
         }
 
         let is_replaced = successor.is_some() || is_pod;
-        shared.enter(if is_replaced { ProcessStage::Replaced } else { ProcessStage::Stopping });
+        shared.enter_stage(if is_replaced { ProcessStage::Replaced } else { ProcessStage::Stopping });
         shared.status.change_state(|state| state.is_serving = false);
         drop(self.sockets);
 
@@ -295,7 +295,7 @@ impl RunningProcess<'_> {
         for (listener, kind) in self.sockets.listeners() {
             tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, kind));
         }
-        shared.enter(ProcessStage::Serving);
+        shared.enter_stage(ProcessStage::Serving);
         shared.status.change_state(|state| {
             state.is_serving = true;
             state.ports = ports;
@@ -308,7 +308,7 @@ impl RunningProcess<'_> {
     async fn upgrade(&self) -> Option<SuccessorProcess> {
         // An order that is cut off has to be placed again, and authorities limit that.
         let latest = Instant::now() + ORDERS_FINISH;
-        while !self.shared.certificates.ordering.lock().is_empty() && Instant::now() < latest {
+        while !self.shared.certificates.orders_in_flight.lock().is_empty() && Instant::now() < latest {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
 
@@ -374,7 +374,7 @@ fn run_background(
             match TcpListener::from_std(peers) {
                 Ok(peers) => tokio::select! {
                     () = certificates.run(peers) => {}
-                    () = shared.reach(ProcessStage::Replaced) => {}
+                    () = shared.wait_for_stage(ProcessStage::Replaced) => {}
                 },
                 Err(error) => tracing::error!(%error, "certificates are not kept"),
             }
@@ -396,7 +396,7 @@ async fn drain(shared: &SharedState, successor: Option<SuccessorProcess>, timeou
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
             () = stop.next() => {
-                shared.enter(ProcessStage::Stopping);
+                shared.enter_stage(ProcessStage::Stopping);
                 deadline = deadline.min(Instant::now() + DRAIN_AFTER_STOP);
             }
         }

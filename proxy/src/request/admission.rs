@@ -1,4 +1,4 @@
-//! Records the [`SiteAdmission`] of what a site lets in, so that new guards can cut it.
+//! Records the [`SiteAdmission`] of each request or connection that a site lets in, so that stricter access checks can end it later.
 
 use std::sync::Arc;
 
@@ -13,7 +13,12 @@ use crate::tables::admission::SiteAdmission;
 use crate::tables::{CompiledSite, SiteClient};
 
 /// Records a request that has passed its guards. `tables_id` is the address of the tables that have routed it.
-pub(super) fn of_request(context: &RequestContext<'_>, route: &MatchedRoute, permit: &RequestPermit, tables_id: usize) {
+pub(super) fn record_request(
+    context: &RequestContext<'_>,
+    route: &MatchedRoute,
+    permit: &RequestPermit,
+    tables_id: usize,
+) {
     let ProxyMode::Site(network) = route.mode else { return };
     let host = route.checked.host();
     let admission = Arc::new(SiteAdmission {
@@ -29,13 +34,13 @@ pub(super) fn of_request(context: &RequestContext<'_>, route: &MatchedRoute, per
 
     // Tables that have come since the routing have missed this request.
     let tables = context.shared.tables.load();
-    if Arc::as_ptr(&tables).addr() != tables_id && !admission.renew(&tables) {
+    if Arc::as_ptr(&tables).addr() != tables_id && !admission.readmit(&tables) {
         permit.evict();
     }
 }
 
 /// Records a connection that is passed through.
-pub(crate) fn of_connection(
+pub(crate) fn record_connection(
     shared: &SharedState,
     permit: &ConnectionPermit,
     client: SiteClient,
@@ -54,7 +59,7 @@ pub(crate) fn of_connection(
 
     let tables = shared.tables.load();
     let is_outdated = tables.sites.get(&compiled.name).is_none_or(|now| now.id != compiled.id);
-    if is_outdated && !admission.renew(&tables) {
+    if is_outdated && !admission.readmit(&tables) {
         permit.evicted.raise();
     }
 }

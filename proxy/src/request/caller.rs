@@ -49,11 +49,11 @@ pub(crate) struct TlsSession {
     /// The name that the client has asked for.
     pub(crate) server_name: Option<String>,
     /// The certificate that it was shown.
-    pub(crate) shown: Arc<TlsCertificate>,
+    pub(crate) server_certificate: Arc<TlsCertificate>,
     /// The hash of the authorities against which its own was verified.
     pub(crate) client_auth: Option<u64>,
     /// The headers that describe that certificate.
-    pub(crate) identity: HeaderMap,
+    pub(crate) client_cert_headers: HeaderMap,
     /// The client's certificates, if its host has asked for them. The handshake has not verified them.
     pub(crate) client_chain: Option<Box<ClientChain>>,
 }
@@ -62,6 +62,6 @@ impl TlsSession {
     /// Whether the connection may be used for a host. One without a server name has got the default certificate.
     pub(super) fn covers(&self, host: &str) -> bool {
         self.server_name.as_deref().is_none_or(|name| name == host)
-            || self.shown.names.iter().any(|name| covers(name, host))
+            || self.server_certificate.names.iter().any(|name| covers(name, host))
     }
 }

@@ -70,7 +70,7 @@ impl<'a> RequestContext<'a> {
         mut head: Box<Parts>,
         started: Instant,
     ) -> Self {
-        let mut interest = tables.interest();
+        let mut interest = tables.enabled_sinks();
         if let Some(ProxyMode::Mesh(resolved)) = mode {
             interest.is_audited = resolved.info().checks.iter().any(|check| check.is_audited);
         }

@@ -47,7 +47,7 @@ impl<'a> ChosenBackend<'a> {
         let attributes = given.map_or(COOKIE_ATTRIBUTES, |given| &given.text);
         let is_secure = scheme == Scheme::Https || given.is_some_and(|given| given.is_always_secure);
         let secure = if is_secure { "; Secure" } else { "" };
-        HeaderValue::try_from(format!("{name}={}; {attributes}{secure}", instance.token)).ok()
+        HeaderValue::try_from(format!("{name}={}; {attributes}{secure}", instance.affinity_token)).ok()
     }
 
     fn by_login(context: &RequestContext<'_>, route: &'a MatchedRoute) -> Option<Self> {
@@ -68,7 +68,7 @@ impl<'a> ChosenBackend<'a> {
 
         for (backend, (_, weight)) in route.plan().backends.iter().zip(&rule.to.0) {
             if *weight > 0
-                && let Some(instance) = backend.pool.find(token, ms_at(context.record.started))
+                && let Some(instance) = backend.pool.find_by_token(token, ms_at(context.record.started))
             {
                 return Some(Self { backend, sticky: Some(instance) });
             }

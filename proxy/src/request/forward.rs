@@ -231,7 +231,8 @@ pub(super) fn cache_key(context: &RequestContext<'_>, route: &MatchedRoute) -> O
     // A change to a URL outdates all its spellings. Each still has its own response, because servers may tell them apart.
     let sent_target = &context.head.uri;
     let normal_target = normalise::target(sent_target).unwrap_or_else(|_| sent_target.clone());
-    let spelling = if normal_target == *sent_target { 0 } else { context.shared.secret.hash_one(sent_target.path()) };
+    let spelling =
+        if normal_target == *sent_target { 0 } else { context.shared.limiter_hasher.hash_one(sent_target.path()) };
 
     let url = format!("{}{normal_target}", String::from_utf8_lossy(route.checked.authority.as_bytes()));
     let is_https = context.client.scheme == Scheme::Https;

@@ -125,7 +125,7 @@ fn limit_rate(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), 
 
 /// The key that is equal for all requests that share a token bucket.
 fn bucket_key(context: &RequestContext<'_>, route: &MatchedRoute, by: &LimitBy) -> Result<u64, Reason> {
-    let secret = &context.shared.secret;
+    let secret = &context.shared.limiter_hasher;
     let header_value = match by {
         LimitBy::Site => return Ok(0),
         LimitBy::Client => None,

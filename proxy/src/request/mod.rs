@@ -127,7 +127,7 @@ fn admit(
 ) -> Result<(), Reason> {
     // Capacity is shared fairly among sites and clients, so the permit must name both before it competes.
     if context.client.address != context.caller.addresses.client.ip() {
-        let _ = permit.origin.set(context.client.address);
+        let _ = permit.forwarded_client.set(context.client.address);
     }
     if let Some(route) = route {
         permit.site_id.store(Arc::as_ptr(&route.compiled).addr(), Relaxed);
@@ -156,7 +156,7 @@ async fn respond(
             return Err(early);
         }
     };
-    admission::of_request(context, route, &body.requester.permit, tables_id);
+    admission::record_request(context, route, &body.requester.permit, tables_id);
 
     // The cookies from authentication come first in the list. `fetch` may add an affinity cookie behind them.
     let AuthPermission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();

@@ -129,6 +129,6 @@ fn describe_client(context: &mut RequestContext<'_>, route: &MatchedRoute, ident
     if let Some(tls) = &context.caller.tls
         && tls.client_auth.is_some()
     {
-        headers.extend(tls.identity.clone());
+        headers.extend(tls.client_cert_headers.clone());
     }
 }

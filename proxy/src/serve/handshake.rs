@@ -139,7 +139,7 @@ impl PendingHandshake {
         let protocol =
             if negotiated.alpn_protocol() == Some(tls::HTTP2) { ClientProtocol::Http2 } else { ClientProtocol::Http1 };
         let chain = negotiated.peer_certificates().unwrap_or_default();
-        let identity = match chain {
+        let client_cert_headers = match chain {
             [leaf, ..] if offer.client_auth_id.is_some_and(|id| id != ClientAuth::UNVERIFIED) => identity_headers(leaf),
             _ => HeaderMap::new(),
         };
@@ -152,9 +152,9 @@ impl PendingHandshake {
         let session = TlsSession {
             version,
             server_name: self.server_name,
-            shown: offer.certificate,
+            server_certificate: offer.certificate,
             client_auth: offer.client_auth_id,
-            identity,
+            client_cert_headers,
             client_chain: offer.keeps_chain.then(|| ClientChain::new(chain).into()),
         };
         let caller = CallerConnection::new(mode, addresses, Some(session), permit);
@@ -175,7 +175,7 @@ fn report_refusal(
     let tables = shared.tables.load();
     let compiled = tables.sites.find(server_name);
 
-    let mut record = RequestRecord::new(&shared.observers, Instant::now(), tables.interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), tables.enabled_sinks());
     if let Some(compiled) = compiled {
         record.count_under(compiled.series(&shared.observers));
     }

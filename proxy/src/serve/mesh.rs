@@ -51,7 +51,7 @@ pub(super) async fn open(mut opening: OpeningConnection) -> Result<()> {
 async fn redeem_ticket(opening: &mut OpeningConnection) -> Option<Arc<Ticket>> {
     let shared = opening.shared;
     let ticket = shared.tickets.get(opening.addresses.client.ip(), now_ms())?;
-    let Some(resolved) = shared.tickets.ask(&ticket).await.filter(|resolved| !resolved.is_last) else {
+    let Some(resolved) = shared.tickets.resolve(&ticket).await.filter(|resolved| !resolved.is_outdated) else {
         shared.observers.general.count(ProxyEvent::OpeningFailed);
         return None;
     };

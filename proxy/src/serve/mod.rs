@@ -63,7 +63,7 @@ impl ListenerKind {
 
 /// Accepts connections until the process stops serving.
 pub(crate) async fn accept(shared: &'static SharedState, listener: TcpListener, kind: ListenerKind) {
-    let mut replaced = std::pin::pin!(shared.reach(ProcessStage::Replaced));
+    let mut replaced = std::pin::pin!(shared.wait_for_stage(ProcessStage::Replaced));
 
     loop {
         let accepted = tokio::select! {
@@ -99,7 +99,7 @@ pub(crate) fn admit(shared: &'static SharedState, kind: ListenerKind, socket: So
     // Here the peer is not the client. The client's limits apply later, once the ticket or the PROXY header names it.
     let is_client_unknown = kind == ListenerKind::Mesh || expects_proxy_header;
 
-    shared.clients.supervision.call_once(|| {
+    shared.clients.memory_task_started.call_once(|| {
         tokio::spawn(enforce_memory_budget(shared));
     });
 

@@ -61,7 +61,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     let RawConnection { shared, stream, addresses, permit } = connection;
     let Some(rule) = compiled.site.rules.first() else { return };
     let Some(plan) = compiled.plans.first() else { return };
-    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().enabled_sinks());
     record.count_under_route(rule);
 
     if let Some(reason) = plan.refusal {

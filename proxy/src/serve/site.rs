@@ -72,7 +72,7 @@ async fn open_tls(opening: OpeningConnection, network: ClientNetwork) -> Result<
         if tables.site_for(name, &client).is_none() {
             return Ok(handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?);
         }
-        admission::of_connection(shared, &handshake.opening.permit, client, name, compiled);
+        admission::record_connection(shared, &handshake.opening.permit, client, name, compiled);
 
         let name = name.to_owned();
         tokio::spawn(passthrough::to_site(handshake.opening.into(), Arc::clone(compiled), name));

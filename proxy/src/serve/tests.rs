@@ -108,7 +108,7 @@ async fn replaced_proxy_tells_busy_clients_to_leave_and_closes_idle_ones_later()
     let mut busy = proxy.connect();
     idle.request("GET web", &[]).await;
     busy.request("GET web", &[]).await;
-    proxy.shared.enter(ProcessStage::Replaced);
+    proxy.shared.enter_stage(ProcessStage::Replaced);
 
     sleep_secs(4).await;
     assert_eq!(busy.request("GET web", &[]).await.header("connection"), "close");
@@ -121,7 +121,7 @@ async fn replaced_proxy_tells_busy_clients_to_leave_and_closes_idle_ones_later()
 #[tokio::test(start_paused = true)]
 async fn leaving_proxy_serves_new_connections_and_keeps_none_alive() {
     let (proxy, _backend) = serve(Kind::Gateway, "");
-    proxy.shared.enter(ProcessStage::Leaving);
+    proxy.shared.enter_stage(ProcessStage::Leaving);
 
     let response = proxy.request("GET web", &[]).await;
     assert_eq!((response.verdict(), response.header("connection")), (OK, "close"));

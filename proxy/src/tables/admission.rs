@@ -1,6 +1,6 @@
-//! Applies a site's new guards to the requests, tunnels and connections that it has let in already.
+//! Applies a site's new guards (access checks, such as logins) to the requests, tunnels and connections that it has let in already.
 //!
-//! Each of them keeps an [`SiteAdmission`], which is judged again whenever the tables change. A site that is removed cuts nothing.
+//! Each of them keeps a [`SiteAdmission`], which is judged again whenever the tables change. A site that is removed cuts nothing.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ pub(crate) struct SiteAdmission {
     pub(crate) rule: Mutex<(Arc<CompiledSite>, usize)>,
 }
 
-/// Cuts everything that the new tables would refuse.
-pub(crate) fn enforce(clients: &ClientLimiter, before: &ActiveTables, tables: &ActiveTables) {
+/// Ends everything that the new tables would refuse.
+pub(crate) fn evict_refused(clients: &ClientLimiter, before: &ActiveTables, tables: &ActiveTables) {
     let is_newly_hidden = |compiled: &&Arc<CompiledSite>| {
         compiled.site.settings.is_hidden() && before.sites.find(&compiled.name).is_some_and(|old| old.id != compiled.id)
     };
@@ -42,16 +42,16 @@ pub(crate) fn enforce(clients: &ClientLimiter, before: &ActiveTables, tables: &A
         let requests = connection.requests_in_flight();
         for request in &requests {
             let admission = request.admission.get().and_then(|admission| admission.downcast_ref::<SiteAdmission>());
-            if admission.is_some_and(|admission| !admission.renew(tables)) {
+            if admission.is_some_and(|admission| !admission.readmit(tables)) {
                 request.evict();
             }
         }
 
         // A browser that keeps its connection would never ask for the name's new address. Over HTTP/2, it may use one for many names.
         let has_lost = |site: &&Arc<CompiledSite>| {
-            is_shown(before, &site.name, &last.client) && !is_shown(tables, &site.name, &last.client)
+            is_visible_to(before, &site.name, &last.client) && !is_visible_to(tables, &site.name, &last.client)
         };
-        if requests.is_empty() && !last.renew(tables) {
+        if requests.is_empty() && !last.readmit(tables) {
             connection.evicted.raise();
         } else if newly_hidden.iter().any(has_lost) {
             connection.end_connection();
@@ -60,19 +60,19 @@ pub(crate) fn enforce(clients: &ClientLimiter, before: &ActiveTables, tables: &A
 }
 
 /// Whether a client gets the narrowest site that has a name.
-fn is_shown(tables: &ActiveTables, name: &str, client: &SiteClient) -> bool {
+fn is_visible_to(tables: &ActiveTables, name: &str, client: &SiteClient) -> bool {
     tables.site_for(name, client).map(Arc::as_ptr) == tables.sites.find(name).map(Arc::as_ptr)
 }
 
 impl SiteAdmission {
     /// Returns whether these tables would let it in too, and takes their rule if so.
-    pub(crate) fn renew(&self, tables: &ActiveTables) -> bool {
+    pub(crate) fn readmit(&self, tables: &ActiveTables) -> bool {
         let host = &self.url[..self.host_bytes];
         let mut rule = self.rule.lock();
         let Some(compiled) = tables.site_for(host, &self.client) else { return tables.sites.find(host).is_none() };
 
         if compiled.id != rule.0.id {
-            if compiled.name != rule.0.name && !is_shown(tables, host, &self.client) {
+            if compiled.name != rule.0.name && !is_visible_to(tables, host, &self.client) {
                 return false;
             }
             let index = match self.route(&rule.0, rule.1, compiled, tables) {

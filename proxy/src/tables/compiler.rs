@@ -20,7 +20,7 @@ use crate::upstream::{InstancePool, PoolMember, UpstreamInstance};
 
 /// How long a pool that no site names any more keeps its instances, for the requests that have just chosen it.
 const ORPHAN_MS: u64 = 10_000;
-const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-proxy`";
+const UPGRADE_ADVICE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-proxy`";
 
 /// The identity of an instance. The address is not enough, because a new container may get that of an old one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,7 @@ impl TablesCompiler {
         let settings = ProxyDefinition::parse(placeholder::original(SitesEntryKind::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not active here";
         self.refused_settings =
-            settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE));
+            settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE_ADVICE));
 
         let sites = match &snapshot.sites {
             Some(texts) => self.compile_sites(texts, &snapshot.domain, before),
@@ -104,7 +104,7 @@ impl TablesCompiler {
         self.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
         let instances = snapshot.pools.values().flatten().map(|instance| instance.address);
-        let listed = snapshot.listed.map(|clients| VisitorTable::new(clients, instances)).unwrap_or_default();
+        let visitors = snapshot.listed.map(|clients| VisitorTable::new(clients, instances)).unwrap_or_default();
 
         let ProxyTables {
             host, domain, peers, certified_elsewhere, collector_hosts, revoked, streams, is_tapped, ..
@@ -116,7 +116,7 @@ impl TablesCompiler {
             domain,
             sites,
             devices: DeviceTable::new(snapshot.devices, &before.devices, now_ms),
-            listed,
+            visitors,
             peers,
             certified_elsewhere,
             delegations: snapshot.delegations,
@@ -150,7 +150,12 @@ impl TablesCompiler {
                     Ok(new) => compiled = Some(Arc::new(new)),
                     Err(why) => {
                         let what = format!("the newest definition of the site {} is not active here", text.name);
-                        self.refused_sites.push(problem(ProblemCode::SiteInvalid, what, format!("{why:#}"), UPGRADE));
+                        self.refused_sites.push(problem(
+                            ProblemCode::SiteInvalid,
+                            what,
+                            format!("{why:#}"),
+                            UPGRADE_ADVICE,
+                        ));
 
                         // The daemon has read it, so it is of a later release, and may have a guard that the old version lacks.
                         if why.is::<ValidationError>() {
@@ -185,13 +190,17 @@ impl TablesCompiler {
         Arc::clone(&known.pool)
     }
 
-    /// Gives the instances the numbers by which tickets lead to them, before [`Self::update_pools`] puts them to use.
-    pub(super) fn number(&mut self, pools: &BTreeMap<String, Vec<PoolInstance>>, numbers: &BTreeMap<SocketAddr, u16>) {
+    /// Gives the instances the ports by which tickets lead to them, before [`Self::update_pools`] puts them to use.
+    pub(super) fn assign_ticket_ports(
+        &mut self,
+        pools: &BTreeMap<String, Vec<PoolInstance>>,
+        numbers: &BTreeMap<SocketAddr, u16>,
+    ) {
         let used = pools.iter().filter(|(key, _)| self.pools.contains_key(*key));
         for spec in used.flat_map(|(_, specs)| specs) {
             let instance =
                 self.instances.entry(InstanceKey::of(spec)).or_insert_with(|| Arc::new(UpstreamInstance::new(spec)));
-            instance.number.store(numbers.get(&spec.address).copied().unwrap_or(0), Relaxed);
+            instance.ticket_port.store(numbers.get(&spec.address).copied().unwrap_or(0), Relaxed);
         }
     }
 

@@ -1,4 +1,5 @@
-//! The devices among the clients. Each may use only the rules whose instances it could call directly.
+//! The clients that are devices: laptops and phones with a tunnel to a host.
+//! Each may use only the rules whose instances it could call directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,8 +26,8 @@ enum DevicePermission {
 impl DeviceTable {
     pub(super) fn new(groups: Vec<DeviceGroup>, before: &Self, now_ms: u64) -> Self {
         let mut devices = BTreeMap::new();
-        for (address, access) in &before.0 {
-            let until_ms = match access {
+        for (address, permission) in &before.0 {
+            let until_ms = match permission {
                 DevicePermission::Instances(_) => now_ms + REMOVED_MS,
                 DevicePermission::Removed { until_ms } => *until_ms,
             };
@@ -45,22 +46,22 @@ impl DeviceTable {
     }
 
     pub(crate) fn contains(&self, peer: IpAddr) -> bool {
-        self.access(peer).is_some()
+        self.permission(peer).is_some()
     }
 
     /// Refuses a device unless it may call every instance of a rule.
     pub(crate) fn check(&self, peer: IpAddr, plan: &RulePlan) -> Result<(), Reason> {
-        match self.access(peer) {
+        match self.permission(peer) {
             None => Ok(()),
             Some(DevicePermission::Removed { .. }) => Err(Reason::SourceDenied),
             Some(DevicePermission::Instances(allowed)) => plan.check_instances(|instance| allowed.contains(instance)),
         }
     }
 
-    fn access(&self, peer: IpAddr) -> Option<&DevicePermission> {
+    fn permission(&self, peer: IpAddr) -> Option<&DevicePermission> {
         match self.0.get(&peer)? {
             DevicePermission::Removed { until_ms } if *until_ms <= now_ms() => None,
-            access => Some(access),
+            permission => Some(permission),
         }
     }
 }

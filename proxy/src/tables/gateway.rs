@@ -19,7 +19,7 @@ use crate::tls::certificate::TlsCertificate;
 use crate::upstream::TransportCache;
 use crate::{digest, tls};
 
-const UPGRADE: &str = "if the controller is newer than this proxy, wait for the rollout of the proxies";
+const UPGRADE_ADVICE: &str = "if the controller is newer than this proxy, wait for the rollout of the proxies";
 
 #[derive(Debug, Default)]
 pub(crate) struct GatewayCompiler {
@@ -199,7 +199,7 @@ impl GatewayCompiler {
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.refused.iter().map(|(subject, why)| {
-            problem(ProblemCode::SiteInvalid, format!("a proxy cannot use {subject}"), why, UPGRADE)
+            problem(ProblemCode::SiteInvalid, format!("a proxy cannot use {subject}"), why, UPGRADE_ADVICE)
         })
     }
 }

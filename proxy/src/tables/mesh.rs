@@ -15,7 +15,7 @@ use super::site::CompiledSite;
 use crate::status::problem;
 use crate::upstream::TransportCache;
 
-const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-mesh`";
+const UPGRADE_ADVICE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-mesh`";
 
 /// The services of the mesh.
 #[derive(Debug, Default)]
@@ -84,7 +84,7 @@ impl MeshCompiler {
             self.frontends.insert(key, frontend);
         }
 
-        self.pools.number(&snapshot.pools, &snapshot.numbers);
+        self.pools.assign_ticket_ports(&snapshot.pools, &snapshot.numbers);
         self.pools.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
         Ok(ActiveTables {
@@ -139,7 +139,7 @@ impl MeshCompiler {
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.refused.iter().map(|(subject, why)| {
-            problem(ProblemCode::SiteInvalid, format!("the mesh's proxy cannot use {subject}"), why, UPGRADE)
+            problem(ProblemCode::SiteInvalid, format!("the mesh's proxy cannot use {subject}"), why, UPGRADE_ADVICE)
         })
     }
 }

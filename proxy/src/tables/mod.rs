@@ -1,4 +1,5 @@
-//! The active tables. They are immutable, and a request keeps the site with which it began.
+//! The active tables: the proxy's settings, sites, listeners and mesh services, compiled for serving requests.
+//! They are immutable, and a request keeps the site with which it began.
 
 pub(crate) mod admission;
 mod compiler;
@@ -21,7 +22,7 @@ use overlay_routes::names::HostNameMap;
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason};
 
-use crate::observe::{OtlpCollector, SinkInterest};
+use crate::observe::{EnabledSinks, OtlpCollector};
 use crate::upstream::FetchTrust;
 
 pub(crate) use compiler::TablesCompiler;
@@ -43,7 +44,7 @@ pub(crate) struct ActiveTables {
     pub(crate) domain: String,
     pub(crate) sites: Arc<HostNameMap<Arc<CompiledSite>>>,
     pub(crate) devices: DeviceTable,
-    pub(crate) listed: VisitorTable,
+    pub(crate) visitors: VisitorTable,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.
@@ -64,9 +65,9 @@ pub(crate) struct ActiveTables {
 }
 
 impl ActiveTables {
-    /// The places that want the details of every request.
-    pub(crate) fn interest(&self) -> SinkInterest {
-        SinkInterest { is_logged: self.settings.access_log, is_tapped: self.is_tapped, ..SinkInterest::default() }
+    /// The sinks that want the details of every request.
+    pub(crate) fn enabled_sinks(&self) -> EnabledSinks {
+        EnabledSinks { is_logged: self.settings.access_log, is_tapped: self.is_tapped, ..EnabledSinks::default() }
     }
 
     pub(crate) fn collector(&self) -> Option<OtlpCollector> {
@@ -75,7 +76,7 @@ impl ActiveTables {
     }
 
     /// Whether the daemon can say which servers are on trusted hosts. That of 0.3.0 cannot, and the mesh and Gateways name no hosts.
-    pub(crate) fn limits_servers(&self) -> bool {
+    pub(crate) fn can_check_server_hosts(&self) -> bool {
         self.collector_hosts.is_some()
     }
 
@@ -90,7 +91,7 @@ impl ActiveTables {
         let is_hidden = |it: &CompiledSite| it.site.settings.private && client.is_external();
         let compiled = self.sites.covering(host).find(|it| !is_hidden(it) || !it.site.settings.visitors.is_empty())?;
         let list = &compiled.site.settings.visitors;
-        let is_listed = list.is_empty() || self.listed.has(list, client, self.devices.contains(client.peer));
+        let is_listed = list.is_empty() || self.visitors.is_listed(list, client, self.devices.contains(client.peer));
         (is_listed && !is_hidden(compiled)).then_some(compiled)
     }
 
@@ -98,18 +99,18 @@ impl ActiveTables {
     pub(crate) fn check_policy(&self, compiled: &CompiledSite, plan: &RulePlan, peer: IpAddr) -> Result<(), Reason> {
         let settings = &compiled.site.settings;
         if !settings.visitors.is_empty() {
-            self.listed.check(peer, plan)?;
+            self.visitors.check(peer, plan)?;
         }
         if settings.confines_devices() { self.devices.check(peer, plan) } else { Ok(()) }
     }
 
     /// Whether the proxy's own authority signs a site's certificate.
-    pub(crate) fn signs(&self, site: &CompiledSite) -> bool {
+    pub(crate) fn is_signed_by_own_ca(&self, site: &CompiledSite) -> bool {
         site.is_inner || self.settings.is_local(&site.name)
     }
 
     /// The other hosts of the proxy.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &ProxyPeer> {
+    pub(crate) fn other_peers(&self) -> impl Iterator<Item = &ProxyPeer> {
         self.peers.iter().filter(|peer| peer.host.name != self.host)
     }
 }

@@ -1,4 +1,4 @@
-//! Decides who is on a site's list of `visitors`. The daemon says which addresses its names stand for.
+//! Checks clients against a site's allow-list, the key `visitors`. The daemon says which addresses the names on it stand for.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -55,23 +55,27 @@ impl SiteClient {
 pub(crate) struct VisitorTable {
     clients: ListedClients,
     /// The addresses of all entries.
-    named: BTreeSet<IpAddr>,
-    /// The instances that the daemon has judged. A pool gets a new one a moment before these tables are replaced.
-    judged: BTreeSet<SocketAddr>,
+    listed_addresses: BTreeSet<IpAddr>,
+    /// The instances that the daemon has checked against the policy. A pool gets a new one a moment before these tables are replaced.
+    checked_instances: BTreeSet<SocketAddr>,
 }
 
 impl VisitorTable {
     pub(super) fn new(clients: ListedClients, instances: impl Iterator<Item = SocketAddr>) -> Self {
-        Self { named: clients.members.values().flatten().copied().collect(), judged: instances.collect(), clients }
+        Self {
+            listed_addresses: clients.members.values().flatten().copied().collect(),
+            checked_instances: instances.collect(),
+            clients,
+        }
     }
 
-    /// Whether a list has a client. No range has a device, and no forwarded address makes a client a device or a container.
-    pub(super) fn has(&self, list: &[VisitorEntry], client: &SiteClient, is_device: bool) -> bool {
+    /// Whether a client is on a list. No range matches a device, and no forwarded address makes a client a device or a container.
+    pub(super) fn is_listed(&self, list: &[VisitorEntry], client: &SiteClient, is_device: bool) -> bool {
         list.iter().any(|visitor| match (visitor, client.origin) {
             (VisitorEntry::Range(_), ClientOrigin::Unknown) => true,
             (VisitorEntry::Range(range), _) => !is_device && range.contains(client.address()),
-            (named, ClientOrigin::Peer) => {
-                self.clients.members.get(named).is_some_and(|all| all.contains(&client.peer))
+            (listed_addresses, ClientOrigin::Peer) => {
+                self.clients.members.get(listed_addresses).is_some_and(|all| all.contains(&client.peer))
             }
             (_, ClientOrigin::Forwarded(_) | ClientOrigin::Unknown) => false,
         })
@@ -80,11 +84,11 @@ impl VisitorTable {
     /// Refuses a client that the policy keeps from any instance of a rule.
     pub(super) fn check(&self, peer: IpAddr, plan: &RulePlan) -> Result<(), Reason> {
         let denied = self.clients.denied.get(&peer);
-        if denied.is_none() && !self.named.contains(&peer) {
+        if denied.is_none() && !self.listed_addresses.contains(&peer) {
             return Ok(());
         }
         plan.check_instances(|instance| {
-            self.judged.contains(instance) && denied.is_none_or(|all| !all.contains(instance))
+            self.checked_instances.contains(instance) && denied.is_none_or(|all| !all.contains(instance))
         })
     }
 }

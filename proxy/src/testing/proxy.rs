@@ -192,7 +192,7 @@ impl Proxy {
     fn new(kind: Kind) -> Self {
         let (observers, _) = RequestObservers::start().unwrap();
         let shared = Box::leak(Box::new(SharedState::new(observers, HttpFetcher(None)).unwrap()));
-        shared.enter(ProcessStage::Serving);
+        shared.enter_stage(ProcessStage::Serving);
 
         let tickets = Arc::<Mutex<HashMap<_, _>>>::default();
         let known = Arc::clone(&tickets);

@@ -26,7 +26,7 @@ pub(super) struct InstanceLease {
     /// In the mesh, the client's own connections.
     client: Option<Arc<ClientUpstream>>,
     /// The connections that carry the client's login.
-    private: Option<Arc<ConnectionPool>>,
+    login_connections: Option<Arc<ConnectionPool>>,
     pub(super) http1: Option<Http1Connection>,
     /// Set if that connection may serve another request.
     pub(super) last_use: Option<LastUse>,
@@ -41,7 +41,7 @@ impl InstanceLease {
         pool: &Arc<InstancePool>,
         instance: Arc<UpstreamInstance>,
         client_pool: Option<&ClientPool>,
-        private: Option<Arc<ConnectionPool>>,
+        login_connections: Option<Arc<ConnectionPool>>,
     ) -> Self {
         pool.in_flight.fetch_add(1, Relaxed);
         instance.health.in_flight.fetch_add(1, Relaxed);
@@ -51,7 +51,7 @@ impl InstanceLease {
             pool: Arc::clone(pool),
             instance,
             client,
-            private,
+            login_connections,
             http1: None,
             last_use: None,
             http2: None,
@@ -66,7 +66,7 @@ impl InstanceLease {
     /// The address at which a new connection is opened.
     pub(super) fn address(&self) -> SocketAddr {
         match &self.client {
-            Some(client) => SocketAddr::new(client.ticket, self.instance.number.load(Relaxed)),
+            Some(client) => SocketAddr::new(client.ticket, self.instance.ticket_port.load(Relaxed)),
             None => self.instance.address,
         }
     }
@@ -74,7 +74,7 @@ impl InstanceLease {
     /// The connections that this request may use.
     pub(super) fn connections(&self) -> &ConnectionPool {
         let shared = self.client.as_ref().map_or(&self.instance.connections, |client| &client.connections);
-        self.private.as_deref().unwrap_or(shared)
+        self.login_connections.as_deref().unwrap_or(shared)
     }
 
     /// The record of the attempts to connect.
@@ -85,7 +85,7 @@ impl InstanceLease {
     /// Notes that the instance binds logins to connections. A shared connection may have one now, so it is not reused.
     pub(super) fn note_bound_logins(&mut self) {
         self.instance.binds_logins.store(true, Relaxed);
-        if self.private.is_none() {
+        if self.login_connections.is_none() {
             self.last_use = None;
             self.retire_http2_connection();
         }
@@ -98,7 +98,7 @@ impl InstanceLease {
     }
 
     /// Notes the end of the attempt, and returns whether it has ejected the instance.
-    pub(super) fn note(&self, outcome: AttemptOutcome, now_ms: u64) -> bool {
+    pub(super) fn record_outcome(&self, outcome: AttemptOutcome, now_ms: u64) -> bool {
         if outcome == AttemptOutcome::Unreachable {
             return self.reachability().note(outcome, now_ms);
         }

@@ -1,4 +1,5 @@
-//! The pools of the mesh's server side. Each has one instance of this host, and outlives the tickets that lead to it while it fails.
+//! The pools of the mesh's server side. Each has one instance on this host.
+//! While that instance has failures to report, its pool outlives the tickets (the mesh's addresses for clients) that lead to it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -45,7 +45,7 @@ impl LoginSession<'_> {
     pub(crate) fn instance(self, pool: &InstancePool, now_ms: u64) -> Option<Arc<UpstreamInstance>> {
         let logins = self.logins.0.lock();
         let mut own = logins.iter().rev().filter(|login| login.client == self.client);
-        own.find_map(|login| pool.find(login.instance.token.as_bytes(), now_ms))
+        own.find_map(|login| pool.find_by_token(login.instance.affinity_token.as_bytes(), now_ms))
     }
 
     /// The client's own connections to an instance, if it has logged in there or does so with this request.

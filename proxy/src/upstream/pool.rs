@@ -1,4 +1,4 @@
-//! Instances, and the pools from which a rule chooses. Both outlive changes of the sites.
+//! Instances (the backends of services), and the pools from which a rule chooses. Both outlive changes of the sites.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) struct UpstreamInstance {
     /// Its id and host, for people.
     pub(crate) name: String,
     /// The value of the cookie that leads to it, on every proxy.
-    pub(crate) token: String,
+    pub(crate) affinity_token: String,
     pub(crate) health: InstanceHealth,
     /// Raised when it has been drained or removed, has failed its check, or has lost its host.
     pub(crate) ended: OnceSignal,
@@ -34,7 +34,7 @@ pub(crate) struct UpstreamInstance {
     /// Whether it has shown that a login holds for a whole connection.
     pub(super) binds_logins: AtomicBool,
     /// In the mesh, the port of a ticket that leads to it.
-    pub(crate) number: AtomicU16,
+    pub(crate) ticket_port: AtomicU16,
     /// The connections that all clients of a site share.
     pub(crate) connections: ConnectionPool,
 }
@@ -47,14 +47,14 @@ impl UpstreamInstance {
         Self {
             address: spec.address,
             name: format!("{} on {}", spec.id, spec.host),
-            token: format!("{:016x}", digest::short(&[&spec.host, &id])),
+            affinity_token: format!("{:016x}", digest::short(&[&spec.host, &id])),
             health: InstanceHealth::default(),
             ended: OnceSignal::default(),
             may_be_running: AtomicBool::new(false),
             is_listed: AtomicBool::new(true),
             failures: InstanceFailures::default(),
             binds_logins: AtomicBool::new(false),
-            number: AtomicU16::new(spec.address.port()),
+            ticket_port: AtomicU16::new(spec.address.port()),
             connections: ConnectionPool::default(),
         }
     }
@@ -111,15 +111,20 @@ impl InstancePool {
         let key = digest::short(&[&String::from_utf8_lossy(key)]).to_string();
         let members = self.members.load();
         let usable = members.iter().filter(|member| !member.instance.health.is_ejected(now_ms));
-        let best = usable.max_by_key(|member| (member.weight > 0, digest::short(&[&key, &member.instance.token])))?;
+        let best =
+            usable.max_by_key(|member| (member.weight > 0, digest::short(&[&key, &member.instance.affinity_token])))?;
         Some(Arc::clone(&best.instance))
     }
 
     /// The instance that a cookie leads to, if it is still usable.
-    pub(crate) fn find(&self, token: &[u8], now_ms: u64) -> Option<Arc<UpstreamInstance>> {
+    pub(crate) fn find_by_token(&self, affinity_token: &[u8], now_ms: u64) -> Option<Arc<UpstreamInstance>> {
         let members = self.members.load();
         let mut instances = members.iter().map(|member| &member.instance);
-        instances.find(|instance| instance.token.as_bytes() == token && !instance.health.is_ejected(now_ms)).cloned()
+        instances
+            .find(|instance| {
+                instance.affinity_token.as_bytes() == affinity_token && !instance.health.is_ejected(now_ms)
+            })
+            .cloned()
     }
 }
 

@@ -57,7 +57,7 @@ impl OrderReport<'_> {
         let CertificateRequirements { shared, in_use, .. } = self.requirements;
 
         let mut required = Vec::from_iter(shared);
-        required.sort_by_key(|(_, requirement)| requirement.share.is_some());
+        required.sort_by_key(|(_, requirement)| requirement.quota.is_some());
         let substitutes = in_use.iter().filter(|name| !shared.contains_key(*name));
 
         let mut names = required.into_iter().map(|(name, _)| name).chain(substitutes);
@@ -66,7 +66,7 @@ impl OrderReport<'_> {
         }
         report.unlisted += names.count();
 
-        self.add_crowded_domains(report);
+        self.add_domains_over_limit(report);
     }
 
     fn add_name(&self, name: &str, report: &mut CertificateReport) {
@@ -147,7 +147,7 @@ impl OrderReport<'_> {
             until_ms: failure.until_ms,
         });
 
-        let subject = self.requirements.subject(name, self.store);
+        let subject = self.requirements.order_subject(name, self.store);
         let limit = self.store.limits.lock().blocking_limit(&subject);
         let limit = limit.filter(|limit| after_failure.is_some() || limit.until_ms > unix_ms() + MIN_REPORTED_WAIT_MS);
 
@@ -172,10 +172,10 @@ impl OrderReport<'_> {
     }
 
     fn are_all_hosts_running(&self) -> bool {
-        self.tables.others().all(|peer| peer.host.state == ProxyRunState::Running)
+        self.tables.other_peers().all(|peer| peer.host.state == ProxyRunState::Running)
     }
 
-    fn add_crowded_domains(&self, report: &mut CertificateReport) {
+    fn add_domains_over_limit(&self, report: &mut CertificateReport) {
         let mut by_domain: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
         for name in self.requirements.shared.keys() {
             by_domain.entry(public_pki::registered_domain(name)).or_default().push(name);

@@ -1,7 +1,7 @@
 //! Chooses the names to order for the sites that use ACME.
 //!
 //! With the DNS challenge a site gets the wildcard of its parent domain. The administrator's names come first, and the
-//! delegations then share the remaining capacity round-robin.
+//! delegations (permissions for containers' labels to claim names) then share the remaining capacity round-robin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use overlay_routes::site::CertificateSource;
 use super::{CertificateRequirements, MAX_ORDERED, OrderRequirement, SiteFault};
 use crate::certificates::backoff::{DefinitionsHash, OrderBackoff, WildcardFallback};
 use crate::certificates::error::ErrorKind;
-use crate::certificates::limits::DelegationShare;
+use crate::certificates::limits::DelegationQuota;
 use crate::certificates::peers;
 use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain};
 use crate::certificates::store::CertificateStore;
@@ -31,7 +31,7 @@ pub(super) struct OrderPlanner<'a> {
     acme_hash: u64,
     has_wildcards: bool,
     is_public: bool,
-    has_shares: bool,
+    has_quotas: bool,
     allows_single_names: bool,
 }
 
@@ -56,7 +56,7 @@ impl<'a> OrderPlanner<'a> {
             allows_single_names: acme.single_names,
             has_wildcards,
             is_public: public_pki::is_public_authority(&directory),
-            has_shares: has_wildcards || public_pki::has_weekly_limit(&directory),
+            has_quotas: has_wildcards || public_pki::has_weekly_limit(&directory),
         }
     }
 
@@ -66,8 +66,8 @@ impl<'a> OrderPlanner<'a> {
             let _ = require(requirements, pattern, self.wildcard_requirement(None));
         }
 
-        for (site, share) in self.by_precedence(sites) {
-            if let Err(fault) = self.add_site(site, share, requirements) {
+        for (site, quota) in self.by_precedence(sites) {
+            if let Err(fault) = self.add_site(site, quota, requirements) {
                 requirements.faults.push((&site.name, fault));
             }
             requirements.add_served(&site.name, self.store, self.tables);
@@ -85,47 +85,48 @@ impl<'a> OrderPlanner<'a> {
     }
 
     /// Puts defined sites first. The delegations follow in turns, each beginning with the names that it must renew.
-    fn by_precedence<'s>(&self, mut sites: Vec<&'s CompiledSite>) -> Vec<(&'s CompiledSite, Option<DelegationShare>)> {
-        let mut shares = BTreeMap::new();
-        for (pattern, claimed) in self.open_delegations() {
-            let share = self.share(pattern);
-            shares.extend(claimed.iter().map(|name| (name, share.clone())));
+    fn by_precedence<'s>(&self, mut sites: Vec<&'s CompiledSite>) -> Vec<(&'s CompiledSite, Option<DelegationQuota>)> {
+        let mut quotas = BTreeMap::new();
+        for (pattern, claimed) in self.wildcard_delegations() {
+            let quota = self.quota(pattern);
+            quotas.extend(claimed.iter().map(|name| (name, quota.clone())));
         }
         sites.sort_by_cached_key(|site| self.store.acme_certificate(&site.name, self.tables).is_none());
 
         let mut rounds: BTreeMap<String, usize> = BTreeMap::new();
         let mut queue = Vec::new();
         for site in sites {
-            let share = shares.remove(&site.name);
-            let round = share.as_ref().map(|share| {
-                let round = rounds.entry(share.delegation.clone()).or_default();
+            let quota = quotas.remove(&site.name);
+            let round = quota.as_ref().map(|quota| {
+                let round = rounds.entry(quota.delegation.clone()).or_default();
                 *round += 1;
                 *round
             });
-            queue.push((round, site, share));
+            queue.push((round, site, quota));
         }
 
         queue.sort_by_key(|(round, ..)| *round);
-        queue.into_iter().map(|(_, site, share)| (site, share)).collect()
+        queue.into_iter().map(|(_, site, quota)| (site, quota)).collect()
     }
 
     /// The delegations under which claimants choose the names.
-    fn open_delegations(&self) -> impl Iterator<Item = (&String, &BTreeSet<String>)> {
+    fn wildcard_delegations(&self) -> impl Iterator<Item = (&String, &BTreeSet<String>)> {
         self.tables.delegations.iter().filter(|(pattern, _)| pattern.starts_with('*'))
     }
 
-    fn share(&self, pattern: &str) -> DelegationShare {
+    fn quota(&self, pattern: &str) -> DelegationQuota {
         let domain = registered_domain(pattern);
-        let delegation_count = self.open_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
+        let delegation_count =
+            self.wildcard_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
 
         let per_week = (WEEKLY_FOR_CLAIMS / delegation_count).max(1);
-        DelegationShare { delegation: pattern.to_owned(), per_week: self.has_shares.then_some(per_week) }
+        DelegationQuota { delegation: pattern.to_owned(), per_week: self.has_quotas.then_some(per_week) }
     }
 
     fn add_site(
         &self,
         site: &CompiledSite,
-        share: Option<DelegationShare>,
+        quota: Option<DelegationQuota>,
         requirements: &mut CertificateRequirements<'_>,
     ) -> Result<(), SiteFault> {
         // The list of suffixes ages, so the administrator can overrule it.
@@ -143,7 +144,7 @@ impl<'a> OrderPlanner<'a> {
             return match wildcard_for(&site.name) {
                 None => Err(SiteFault::WildcardTooWide),
                 Some(_) if !self.has_wildcards => Err(SiteFault::WildcardNeedsDns),
-                Some(_) => require(requirements, &site.name, self.wildcard_requirement(share)),
+                Some(_) => require(requirements, &site.name, self.wildcard_requirement(quota)),
             };
         }
 
@@ -152,16 +153,16 @@ impl<'a> OrderPlanner<'a> {
         let wildcard = ordered_wildcard(&site.name, is_defined).filter(|_| self.has_wildcards);
         let definitions = DefinitionsHash(site.id ^ self.acme_hash);
         if let Some(wildcard) = &wildcard {
-            require(requirements, wildcard, self.wildcard_requirement(share.clone()))?;
+            require(requirements, wildcard, self.wildcard_requirement(quota.clone()))?;
             if self.expires_before(&site.name, wildcard) {
-                return require(requirements, &site.name, OrderRequirement { definitions, share, instead_of: None });
+                return require(requirements, &site.name, OrderRequirement { definitions, quota, instead_of: None });
             }
-            if !self.is_out_of_reach(wildcard, is_private) {
+            if !self.may_fall_back_to_name(wildcard, is_private) {
                 return Ok(());
             }
         }
 
-        require(requirements, &site.name, OrderRequirement { definitions, share, instead_of: wildcard })
+        require(requirements, &site.name, OrderRequirement { definitions, quota, instead_of: wildcard })
     }
 
     /// Whether a site's own certificate runs out while its wildcard still waits, perhaps for a limit that spares renewals.
@@ -171,7 +172,7 @@ impl<'a> OrderPlanner<'a> {
     }
 
     /// Whether a wildcard keeps failing, and a site may take a certificate that publishes its name instead.
-    fn is_out_of_reach(&self, wildcard: &str, is_private: bool) -> bool {
+    fn may_fall_back_to_name(&self, wildcard: &str, is_private: bool) -> bool {
         let kind = self.backoff.failure(wildcard).map(|failure| failure.kind);
         let is_refused = matches!(kind, Some(ErrorKind::RejectedName | ErrorKind::Caa));
 
@@ -180,8 +181,8 @@ impl<'a> OrderPlanner<'a> {
             && self.store.shared_certificate(wildcard).is_none_or(|held| held.expiry_warning(unix_ms()).is_some())
     }
 
-    fn wildcard_requirement(&self, share: Option<DelegationShare>) -> OrderRequirement {
-        OrderRequirement { definitions: DefinitionsHash(self.acme_hash), share, instead_of: None }
+    fn wildcard_requirement(&self, quota: Option<DelegationQuota>) -> OrderRequirement {
+        OrderRequirement { definitions: DefinitionsHash(self.acme_hash), quota, instead_of: None }
     }
 }
 

@@ -17,7 +17,7 @@ async fn wait_is_shown_and_outlasts_an_edit_and_the_host_that_was_told() {
     cluster.run_into(Fault::refusal(Step::NewOrder, 429, 12_120)).await;
     cluster.run(1).await;
 
-    let until_ms = cluster.hosts[0].store.limits.lock().concerning(SITE)[0].until_ms;
+    let until_ms = cluster.hosts[0].store.limits.lock().relevant_to(SITE)[0].until_ms;
     for host in &cluster.hosts {
         host.assert_problem(SITE, "too many");
         host.assert_advice(&format!("until {}", Timestamp::from_unix_ms(until_ms).to_short_string()));

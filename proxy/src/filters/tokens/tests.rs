@@ -98,16 +98,18 @@ async fn unreachable_issuer_closes_the_site_and_is_reported_for_a_minute() {
 
     assert_eq!(status_with(&proxy, &key).await, 503);
     assert!(proxy.last_logged().await.cause.unwrap().starts_with("the keys cannot be fetched"));
-    assert_eq!(proxy.shared.issuers.problems().len(), 1);
+    assert_eq!(proxy.shared.token_issuers.problems().len(), 1);
     let tables = proxy.shared.tables.load_full();
     let failures = || {
-        crate::tables::FailureReport::default().with_missing_keys(&tables, proxy.shared.issuers.without_keys()).failures
+        crate::tables::FailureReport::default()
+            .with_missing_keys(&tables, proxy.shared.token_issuers.without_keys())
+            .failures
     };
     assert_eq!((&*failures()[0].site, &failures()[0].rules[..]), ("web", &[0][..]));
 
     sleep_secs(60).await;
     assert_eq!(failures(), []);
-    assert!(proxy.shared.issuers.problems().is_empty());
+    assert!(proxy.shared.token_issuers.problems().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

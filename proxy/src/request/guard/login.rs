@@ -68,8 +68,9 @@ async fn check_credentials(context: &RequestContext<'_>, route: &MatchedRoute) -
     }
 
     if let Some(jwt) = &rule.jwt {
-        let key_hosts = shared.tables.load().limits_servers().then_some(&route.compiled.site.settings.hosts[..]);
-        let claims = shared.issuers.check(jwt, realm, key_hosts, &head.headers, &shared.fetcher).await?;
+        let key_hosts =
+            shared.tables.load().can_check_server_hosts().then_some(&route.compiled.site.settings.hosts[..]);
+        let claims = shared.token_issuers.check(jwt, realm, key_hosts, &head.headers, &shared.fetcher).await?;
         identity.extend(claims);
     }
     Ok(identity)
@@ -80,7 +81,7 @@ async fn ask_service(context: &RequestContext<'_>, route: &MatchedRoute) -> Resu
         return Ok(AuthPermission::default());
     };
 
-    let mut client_headers = context.caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
+    let mut client_headers = context.caller.tls.as_ref().map(|tls| tls.client_cert_headers.clone()).unwrap_or_default();
     context.client.add_forwarded_headers(route, &mut client_headers);
     client_headers.extend(context.proxy_authorization.clone().map(|value| (header::PROXY_AUTHORIZATION, *value)));
     let custom = route.plan().subrequest().map(|settings| IngressExchange { settings, context, route });

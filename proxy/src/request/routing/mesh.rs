@@ -25,10 +25,10 @@ pub(in crate::request) async fn identify(
     caller: &CallerConnection,
     ticket: &Arc<Ticket>,
 ) -> Result<ResolvedTicket, Reason> {
-    if let Some(resolved) = shared.tickets.known(ticket) {
+    if let Some(resolved) = shared.tickets.cached(ticket) {
         return Ok(resolved);
     }
-    if let Some(resolved) = Box::pin(shared.tickets.ask(ticket)).await {
+    if let Some(resolved) = Box::pin(shared.tickets.resolve(ticket)).await {
         return Ok(resolved);
     }
 
@@ -69,7 +69,7 @@ fn choose_site<'a>(
     caller: &CallerConnection,
 ) -> Result<&'a Arc<CompiledSite>, Reason> {
     let info = resolved.info();
-    if resolved.is_last {
+    if resolved.is_outdated {
         caller.permit.end_connection();
     }
 

@@ -150,7 +150,7 @@ fn refuse_unparsable(
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Reason::HeadTooLarge,
         _ => Reason::Malformed,
     };
-    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().interest());
+    let mut record = RequestRecord::new(&shared.observers, Instant::now(), shared.tables.load().enabled_sinks());
     record.describe(|line| {
         line.client = Some(caller.addresses.client.ip());
         line.cause = Some(error.to_string());

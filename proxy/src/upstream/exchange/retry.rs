@@ -44,9 +44,9 @@ impl RetryState {
     pub(super) fn update_health(&self, lease: &InstanceLease, result: &AttemptResult) -> bool {
         match outcome(result) {
             // A success needs no time, which saves reading the clock.
-            Some(AttemptOutcome::Answered) => lease.note(AttemptOutcome::Answered, 0),
+            Some(AttemptOutcome::Answered) => lease.record_outcome(AttemptOutcome::Answered, 0),
             // An instance that one request tries again and again has failed once.
-            Some(failed) if !self.tried.contains(&lease.instance.address) => lease.note(failed, now_ms()),
+            Some(failed) if !self.tried.contains(&lease.instance.address) => lease.record_outcome(failed, now_ms()),
             _ => false,
         }
     }
