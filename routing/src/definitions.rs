@@ -70,7 +70,7 @@ impl Definitions {
     /// Returns the active text at a time.
     #[must_use]
     pub fn text(&self, key: &DefinitionId, now_ms: u64) -> Option<&str> {
-        self.register(key)?.in_force(now_ms).text_at(now_ms)
+        self.register(key)?.active_at(now_ms).text_at(now_ms)
     }
 
     /// Returns the active versions of one kind by name, including removals.

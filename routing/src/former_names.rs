@@ -64,6 +64,14 @@ pub(crate) mod root {
     pub use crate::address_labels as identities;
 }
 
+impl crate::definitions::VersionRegister {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_force(&self, now_ms: u64) -> &std::sync::Arc<crate::definitions::DefinitionEntry> {
+        self.active_at(now_ms)
+    }
+}
+
 impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
@@ -75,8 +83,27 @@ impl crate::gossip::Gossip {
 impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
+    pub fn identities(&self) -> std::sync::Arc<crate::address_labels::AddressLabels> {
+        self.address_labels()
+    }
+}
+
+impl crate::gossip::Gossip {
+    #[doc(hidden)]
+    #[must_use]
     pub fn wanted_streams(&self) -> &[crate::gossip::StreamTarget] {
         self.desired_streams()
+    }
+}
+
+impl crate::gossip::Gossip {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bypass_route(
+        &self,
+        member: overlay_wire::HostId,
+    ) -> Option<(crate::relay::RelayHop, Option<overlay_wire::relay::RelayHeader>)> {
+        self.indirect_route(member)
     }
 }
 
@@ -93,5 +120,33 @@ impl<'a> crate::peering::KeyOwners<'a> {
     #[must_use]
     pub fn other_holder(&self, key: &crate::peering::WireguardKey, member: overlay_wire::HostId) -> Option<&'a str> {
         self.other_owner(key, member)
+    }
+}
+
+impl crate::policy::PolicyTracker {
+    #[doc(hidden)]
+    pub fn follow(&mut self, policy: &crate::gossip::ClusterPolicy, unix_now: u64, now: std::time::Instant) -> bool {
+        self.sync_from(policy, unix_now, now)
+    }
+}
+
+impl crate::policy::PolicyTracker {
+    #[doc(hidden)]
+    pub fn follow_entry(
+        &mut self,
+        policy: &crate::gossip::ClusterPolicy,
+        entry: &crate::definitions::DefinitionEntry,
+        now_ms: u64,
+        now: std::time::Instant,
+    ) -> bool {
+        self.sync_from_entry(policy, entry, now_ms, now)
+    }
+}
+
+impl crate::policy::PolicyTracker {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_force(&self) -> Option<&crate::policy::PolicyRules> {
+        self.active_rules()
     }
 }

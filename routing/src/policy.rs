@@ -1,6 +1,7 @@
 //! Decides which policy is active on this host: the newest cluster policy that it could apply, or the previous one.
 //!
-//! The store determines the newest document; this module decides what to do with it. A document's rules may not be in
+//! A *document* here is one revision of the policy: its rules, and its trial if it has one.
+//! The store of definitions determines the newest; this module decides what to do with it. A document's rules may not be in
 //! effect for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
 //! confirmation (the previous rules return), or it is still being applied.
 //!
@@ -30,22 +31,22 @@ pub const HISTORY: usize = 16;
 /// The most bytes of rules in those revisions together; the oldest make room.
 pub const HISTORY_BYTES: usize = 4 << 20;
 /// The beginning of a text that only names a policy by its hash, because the policy is too long for records.
-pub(crate) const NOTICE: &str = "overlay policy 2\ndocument ";
+pub(crate) const NOTICE_PREFIX: &str = "overlay policy 2\ndocument ";
 /// How long to wait before retrying rules that the kernel refused.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The time by which the store ends a trial first. It may then have another version than the one that the trial goes back to.
 const STORE_HEAD_START_MS: u64 = 20;
 /// The margin on the saved end of a trial.
 const ROUNDING_SECS: u64 = 2;
 /// How many revisions are allowed per second of wall-clock time.
-const REVISIONS_A_SECOND: u64 = 1000;
+const MAX_REVISIONS_PER_SECOND: u64 = 1000;
 
 /// The highest revision that honest increments could have reached by the given Unix time. Without this limit,
 /// publishing the maximum revision number would block all further changes.
 #[must_use]
 pub fn highest_revision(unix_now: u64) -> u64 {
-    unix_now.saturating_add(CLOCK_TOLERANCE.as_secs()).saturating_mul(REVISIONS_A_SECOND)
+    unix_now.saturating_add(CLOCK_TOLERANCE.as_secs()).saturating_mul(MAX_REVISIONS_PER_SECOND)
 }
 
 /// The sort key for revisions; the greater wins. An impossibly high revision wins only if there is no other.
@@ -71,7 +72,7 @@ pub struct ClusterPolicy {
 impl ClusterPolicy {
     /// Whether the text only names the policy. An older release may have saved such a notice.
     pub(crate) fn is_notice(&self) -> bool {
-        self.text.starts_with(NOTICE)
+        self.text.starts_with(NOTICE_PREFIX)
     }
 }
 
@@ -180,13 +181,13 @@ impl TrackedRevision {
     }
 
     /// Whether these are the rules that it publishes.
-    fn has(&self, rules: &PolicyRules) -> bool {
+    fn has_rules(&self, rules: &PolicyRules) -> bool {
         let published = self.document.as_ref().map(|document| &document.rules);
         self.policy.revision == rules.revision && published.is_ok_and(|published| *published == rules.text)
     }
 
     /// Ends its trial if the time is over.
-    fn lapse(&mut self, unix_now: u64, now: Instant) {
+    fn lapse_if_due(&mut self, unix_now: u64, now: Instant) {
         if self.trial().is_none() {
             return;
         }
@@ -218,7 +219,7 @@ impl TrackedRevision {
     }
 }
 
-/// The state machine.
+/// The state machine that decides which revision's rules this host should apply.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyTracker {
     newest: Option<TrackedRevision>,
@@ -230,7 +231,7 @@ pub struct PolicyTracker {
     refusal: Option<PolicyRefusal>,
     retry: Option<Instant>,
     /// Whether rolling back a replaced trial was also refused. Cleared at the next retry.
-    cannot_return: bool,
+    is_rollback_refused: bool,
     history: Vec<PastPolicy>,
     counters: PolicyCounters,
 }
@@ -300,18 +301,24 @@ impl PolicyTracker {
     }
 
     /// Takes the store's current version as the newest document, whatever its revision. Returns whether that is a change.
-    pub fn follow(&mut self, policy: &ClusterPolicy, unix_now: u64, now: Instant) -> bool {
-        self.follow_with(policy, None, unix_now, now)
+    pub fn sync_from(&mut self, policy: &ClusterPolicy, unix_now: u64, now: Instant) -> bool {
+        self.adopt_current(policy, None, unix_now, now)
     }
 
     /// The same, with the end that the store has for its trial. `entry` is the version of `policy`.
-    pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &DefinitionEntry, now_ms: u64, now: Instant) -> bool {
+    pub fn sync_from_entry(
+        &mut self,
+        policy: &ClusterPolicy,
+        entry: &DefinitionEntry,
+        now_ms: u64,
+        now: Instant,
+    ) -> bool {
         let left_ms =
             entry.trial_end_ms(now_ms).map_or(0, |end_ms| (end_ms - now_ms).saturating_add(STORE_HEAD_START_MS));
-        self.follow_with(policy, Some(Duration::from_millis(left_ms)), now_ms / 1000, now)
+        self.adopt_current(policy, Some(Duration::from_millis(left_ms)), now_ms / 1000, now)
     }
 
-    fn follow_with(&mut self, policy: &ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) -> bool {
+    fn adopt_current(&mut self, policy: &ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) -> bool {
         if let Some(newest) = &mut self.newest
             && newest.policy.revision == policy.revision
             && newest.policy.hash == policy.hash
@@ -329,7 +336,7 @@ impl PolicyTracker {
     fn replace_newest(&mut self, policy: ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) {
         let document = read(&policy);
         let active = self.active.as_ref();
-        let is_active = |trial: &TrackedRevision| active.is_some_and(|rules| trial.has(rules));
+        let is_active = |trial: &TrackedRevision| active.is_some_and(|rules| trial.has_rules(rules));
         self.replaced.retain(is_active);
         // Its rules may be on their way into the kernel.
         self.replaced.extend(self.newest.take().filter(|newest| newest.trial().is_some()));
@@ -365,7 +372,7 @@ impl PolicyTracker {
         let as_stated =
             |trial: &PolicyTrial| time_left(trial, trial.written.saturating_add(trial.seconds.into()), unix_now);
         let left = trial.map(|trial| left.unwrap_or_else(|| as_stated(trial)));
-        (self.refusal, self.retry, self.cannot_return) = (document.as_ref().err().cloned(), None, false);
+        (self.refusal, self.retry, self.is_rollback_refused) = (document.as_ref().err().cloned(), None, false);
         self.counters.refused += u64::from(document.is_err());
         let deadline = left.map(|left| now + left);
         // Both times have lost their fractions of a second, and the store ends the trial on time anyway.
@@ -378,15 +385,15 @@ impl PolicyTracker {
     pub fn handle_timeout(&mut self, unix_now: u64, now: Instant) -> bool {
         if self.retry.is_some_and(|at| at <= now) {
             let unreadable = self.newest.as_ref().and_then(|newest| newest.document.as_ref().err().cloned());
-            (self.refusal, self.retry, self.cannot_return) = (unreadable, None, false);
+            (self.refusal, self.retry, self.is_rollback_refused) = (unreadable, None, false);
         }
         for trial in self.replaced.iter_mut().chain(&mut self.newest) {
-            trial.lapse(unix_now, now);
+            trial.lapse_if_due(unix_now, now);
         }
         // Its trial may have ended while the newest revision was still being applied.
-        let overdue = self.overdue().map(|trial| trial.policy.revision);
+        let overdue_trial = self.overdue_trial().map(|trial| trial.policy.revision);
         let mut replaced = self.replaced.iter_mut();
-        let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue && trial.take_lapse());
+        let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue_trial && trial.take_lapse());
         let has_lapsed = self.newest.as_mut().is_some_and(TrackedRevision::take_lapse);
         if has_lapsed {
             let trial = self.newest.as_ref().and_then(TrackedRevision::trial);
@@ -408,9 +415,9 @@ impl PolicyTracker {
     #[must_use]
     pub fn poll_rules(&self) -> Option<PolicyRules> {
         let desired = self.desired()?;
-        let is_due = match self.overdue() {
+        let is_due = match self.overdue_trial() {
             // This does not wait for the newest revision to be retried.
-            Some(_) => !self.cannot_return,
+            Some(_) => !self.is_rollback_refused,
             // If a trial's fallback rules cannot be parsed here, return to the rules that were active here before it.
             None => self.retry.is_none() && (self.refusal.is_none() || self.has_lapsed()),
         };
@@ -424,13 +431,13 @@ impl PolicyTracker {
         match outcome {
             Ok(()) => {
                 self.counters.applied += 1;
-                self.replaced.retain(|trial| trial.has(&rules));
+                self.replaced.retain(|trial| trial.has_rules(&rules));
                 self.active = Some(rules);
             }
             Err(refusal) if is_desired => {
                 self.counters.refused += 1;
-                self.cannot_return = self.overdue().is_some();
-                self.retry = matches!(refusal, PolicyRefusal::System(_)).then(|| now + RETRY);
+                self.is_rollback_refused = self.overdue_trial().is_some();
+                self.retry = matches!(refusal, PolicyRefusal::System(_)).then(|| now + RETRY_DELAY);
                 self.refusal = Some(refusal);
             }
             Err(_) => {}
@@ -439,13 +446,13 @@ impl PolicyTracker {
 
     /// The rules that should be active.
     fn desired(&self) -> Option<PolicyRules> {
-        self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
+        self.overdue_trial().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }
 
     /// The expired trial whose rules are still active because this host cannot apply the newest revision.
-    fn overdue(&self) -> Option<&TrackedRevision> {
+    fn overdue_trial(&self) -> Option<&TrackedRevision> {
         let active = self.active.as_ref().filter(|_| self.refusal.is_some())?;
-        self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(active))
+        self.replaced.iter().find(|trial| trial.has_lapsed && trial.has_rules(active))
     }
 
     /// The status to report to other members; `None` while an attempt is running or if there is no cluster-wide policy.
@@ -535,7 +542,7 @@ impl PolicyTracker {
 
     /// The active rules. If there are none, this host's own policy applies.
     #[must_use]
-    pub fn in_force(&self) -> Option<&PolicyRules> {
+    pub fn active_rules(&self) -> Option<&PolicyRules> {
         self.active.as_ref()
     }
 

@@ -194,7 +194,9 @@ impl ConfigRequests {
                 .map(ToString::to_string)
                 .collect();
         notes.extend(lost_protection(&before, &self.policy_state.active(&self.settings)));
-        if let Some(cluster) = self.policy_state.state.load().tracker.in_force().filter(|rules| rules.text.is_some()) {
+        if let Some(cluster) =
+            self.policy_state.state.load().tracker.active_rules().filter(|rules| rules.text.is_some())
+        {
             let note =
                 format!("it is saved but not active: revision {} of the cluster's policy applies", cluster.revision);
             notes = vec![note];

@@ -62,7 +62,7 @@ impl PolicyRequests {
         let [rules, default] = written;
         let origin = if rules.layer == OriginLayer::Default { default } else { rules };
         let cluster = self.policy_state.state.load();
-        let active = cluster.tracker.in_force().filter(|_| cluster.rules.is_some());
+        let active = cluster.tracker.active_rules().filter(|_| cluster.rules.is_some());
         let policy = self.policy_state.active(&self.settings).as_ref().clone();
         let snapshot = self.packet_path.shared.snapshot.load();
         let is_own = |end: &Selector| matches!(end, Selector::Prefix(it) if it.is_host() && snapshot.tables.local.host.contains(&it.addr()));

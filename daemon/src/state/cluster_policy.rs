@@ -21,14 +21,14 @@ pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now:
     if let Some(policy) = stored::current(definitions)
         && tracker.newest().is_none_or(|newest| rank(newest, unix_now()) < rank(&policy, unix_now()))
     {
-        tracker.follow(&policy, unix_now(), now);
+        tracker.sync_from(&policy, unix_now(), now);
         if let Some(rules) = tracker.poll_rules() {
             tracker.handle_outcome(rules, Ok(()), now);
         }
     }
 
     // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
-    let active = tracker.in_force().and_then(|rules| rules.text.as_deref());
+    let active = tracker.active_rules().and_then(|rules| rules.text.as_deref());
     let rules = active.and_then(|text| match read_rules(text) {
         Ok(rules) => Some(Arc::new(rules)),
         Err(error) => {

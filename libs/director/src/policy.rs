@@ -71,7 +71,7 @@ impl PolicyRollout {
     fn sync_from_store(&mut self, context: &mut StepContext<'_>, view: &ClusterView) {
         let Some(policy) = context.gossip.policy() else { return };
         let Some(entry) = context.gossip.definitions().current(&stored::key()) else { return };
-        if !self.tracker.follow_entry(policy, entry, context.unix_ms, context.now) {
+        if !self.tracker.sync_from_entry(policy, entry, context.unix_ms, context.now) {
             return;
         }
 
@@ -150,7 +150,7 @@ impl PolicyRollout {
             Err(refusal) => return self.tracker.handle_outcome(rules, Err(refusal), context.now),
         };
         let (config, gossip) = (&context.host_info.config, &*context.gossip);
-        let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
+        let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.address_labels());
         let kind = HostKind::in_gossip(gossip);
         let known = OverlayState { rib, networks, identities, services: &services.watched.catalogue, kind };
         let set = parsed.as_ref().unwrap_or(&config.policy);

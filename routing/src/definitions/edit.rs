@@ -1,4 +1,6 @@
 //! Makes new versions from an administrator's edits.
+//!
+//! `history` explains branches and marks, and `entry` explains lasting versions and a trial's base.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -233,7 +235,7 @@ impl DraftVersion {
         let new_text = version.content.text.clone();
         for parent in behind.iter().rev().filter(|it| !register.stays_lost(it, replaced, new_text.as_deref(), now_ms)) {
             let stage = if parent.is_running(now_ms) { TrialStage::Kept } else { TrialStage::TakenBack };
-            include(&mut version, parent, stage);
+            inherit_history(&mut version, parent, stage);
         }
 
         // The parents also name trials that they have merely seen running. This version must not end those, since their bases may be lost.
@@ -260,23 +262,23 @@ impl DraftVersion {
         for parent in others.filter(|entry| entry.is_provisional() && current.includes_base_of(entry)).chain([current])
         {
             let stage = if parent.is_running(now_ms) { TrialStage::Running } else { TrialStage::TakenBack };
-            include(&mut version, parent, stage);
+            inherit_history(&mut version, parent, stage);
         }
-        mark_text(&mut version, current);
+        add_text_mark(&mut version, current);
         Self { version, marked_rank: Some(current.lasting_rank()), trial_branch }
     }
 
     /// Replaces a trial by a version that stands for the same base.
     fn rollback(mut version: DefinitionVersion, tried: &DefinitionEntry) -> Self {
-        include(&mut version, tried, TrialStage::TakenBack);
-        mark_text(&mut version, tried);
+        inherit_history(&mut version, tried, TrialStage::TakenBack);
+        add_text_mark(&mut version, tried);
         let trial_branch = tried.trial_name().map(|id| TrialStage::TakenBack.branch(id));
         Self { version, marked_rank: Some(tried.lasting_rank()), trial_branch }
     }
 
     fn dismissal(lost: &DefinitionEntry) -> Self {
         let mut version = DefinitionVersion { is_dismissed: true, history: Vec::new(), ..lost.version().clone() };
-        include(&mut version, lost, TrialStage::TakenBack);
+        inherit_history(&mut version, lost, TrialStage::TakenBack);
         Self { version, marked_rank: lost.has_rank_mark().then(|| lost.lasting_rank()), trial_branch: None }
     }
 }
@@ -300,7 +302,7 @@ fn successor(
 /// Adds a parent's history to a version's. If the parent is a trial, that gets the `stage`.
 ///
 /// The parent's own branches come last, where they are safe from being forgotten, and where a trial's base is looked for.
-fn include(version: &mut DefinitionVersion, parent: &DefinitionEntry, stage: TrialStage) {
+fn inherit_history(version: &mut DefinitionVersion, parent: &DefinitionEntry, stage: TrialStage) {
     let DefinitionVersion { history: inherited, imported_rank, .. } = parent.version();
     version.imported_rank = version.imported_rank.max(*imported_rank);
 
@@ -309,7 +311,7 @@ fn include(version: &mut DefinitionVersion, parent: &DefinitionEntry, stage: Tri
 }
 
 /// Gives a version of the policy the text mark of the base for which `parent` stands.
-fn mark_text(version: &mut DefinitionVersion, parent: &DefinitionEntry) {
+fn add_text_mark(version: &mut DefinitionVersion, parent: &DefinitionEntry) {
     let (first_bytes, _) = parent.tie_breaker(u64::MAX);
     version.history.extend((first_bytes != 0).then_some(VersionBranch { id: first_bytes, length: 0 }));
 }

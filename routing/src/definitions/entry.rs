@@ -46,7 +46,7 @@ pub(crate) struct TrialTimes {
 pub(crate) const LAPSED: u64 = 0;
 
 /// Returns the start that a content states for its trial, if it does, and the end. The policy has its trial inside its document.
-fn stated_trial(key: &DefinitionId, content: &Content) -> Option<(Option<u64>, u64)> {
+fn declared_trial_times(key: &DefinitionId, content: &Content) -> Option<(Option<u64>, u64)> {
     if key.kind != DefinitionKind::POLICY {
         return content.trial.as_ref().map(|trial| (None, trial.until_ms));
     }
@@ -60,7 +60,7 @@ fn stated_trial(key: &DefinitionId, content: &Content) -> Option<(Option<u64>, u
 /// Whether a content puts its definition on trial.
 #[must_use]
 pub fn has_trial(key: &DefinitionId, content: &Content) -> bool {
-    stated_trial(key, content).is_some()
+    declared_trial_times(key, content).is_some()
 }
 
 impl DefinitionEntry {
@@ -75,7 +75,7 @@ impl DefinitionEntry {
         id[..2].copy_from_slice(&key_hash[..2]);
         id[2..].copy_from_slice(&hash.finalize()[..14]);
 
-        let trial = stated_trial(&version.key, &version.content).map(|(start_ms, end_ms)| {
+        let trial = declared_trial_times(&version.key, &version.content).map(|(start_ms, end_ms)| {
             // A version's own time may lie ahead, because it has to follow that of the version before.
             let signed_ms = signature.map_or(u64::MAX, |signature| signature.at_ms);
             let start_ms = start_ms.unwrap_or(version.at_ms.min(signed_ms));
@@ -165,7 +165,7 @@ impl DefinitionEntry {
 
     /// Whether it only stands for its base, because its trial has lapsed or was rolled back.
     #[must_use]
-    pub fn is_taken_back(&self, now_ms: u64) -> bool {
+    pub fn is_reverted(&self, now_ms: u64) -> bool {
         self.is_provisional() && !self.is_running(now_ms)
     }
 
@@ -197,13 +197,13 @@ impl DefinitionEntry {
     ///
     /// For the policy, that is the first bytes of the text, which are those of its hash.
     pub(super) fn tie_breaker(&self, now_ms: u64) -> (u64, Option<&str>) {
-        let is_taken_back = self.is_taken_back(now_ms);
-        if is_taken_back && !self.has_rank_mark() {
+        let is_reverted = self.is_reverted(now_ms);
+        if is_reverted && !self.has_rank_mark() {
             // The trial of an older release counts at its own rank, and must not win there.
             (0, None)
         } else if self.key().kind != DefinitionKind::POLICY {
             (0, self.text_at(now_ms))
-        } else if is_taken_back {
+        } else if is_reverted {
             (history::marked_text(&self.version.history).unwrap_or(0), None)
         } else {
             let first_bytes = self.text_at(now_ms).and_then(|text| text.as_bytes().first_chunk());

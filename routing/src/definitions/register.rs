@@ -1,6 +1,7 @@
 //! The versions of one key: a multi-value register whose greatest version is active.
 //!
 //! A version that was taken back counts only as much as its base. So the result is the same as if its trial had never been.
+//! A version is *lost* if a concurrent one has overwritten it, and nobody has accepted that or restored it.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ impl VersionRegister {
 
     /// Returns the version that is active at a time, when more trials may have lapsed than the store has ended.
     #[must_use]
-    pub fn in_force(&self, now_ms: u64) -> &Arc<DefinitionEntry> {
+    pub fn active_at(&self, now_ms: u64) -> &Arc<DefinitionEntry> {
         match &self.0[..] {
             [only] => only,
             all => all.iter().max_by_key(|entry| self.sort_key(entry, now_ms)).unwrap_or(self.current()),
@@ -48,9 +49,9 @@ impl VersionRegister {
     ///
     /// A running trial is never among them. One that was taken back is, if its base is lost.
     pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<DefinitionEntry>> {
-        let winner = self.in_force(now_ms);
+        let winner = self.active_at(now_ms);
         let is_lost = move |entry: &DefinitionEntry| {
-            self.is_unknown_to(entry, winner, now_ms)
+            self.is_hidden_unknowingly_by(entry, winner, now_ms)
                 && !entry.is_running(now_ms)
                 && entry.text_at(now_ms) != winner.text_at(now_ms)
         };
@@ -80,13 +81,18 @@ impl VersionRegister {
     ) -> bool {
         // A version that only equals the text on trial is lost unless the trial is confirmed.
         let text = entry.text_at(u64::MAX);
-        self.is_unknown_to(entry, replaced, now_ms)
+        self.is_hidden_unknowingly_by(entry, replaced, now_ms)
             && text != new_text
             && (text != replaced.text_at(now_ms) || text != replaced.text_at(u64::MAX))
     }
 
     /// Whether `winner` hides a lasting change, `entry` or its base, that nobody has knowingly given up.
-    pub(super) fn is_unknown_to(&self, entry: &DefinitionEntry, winner: &DefinitionEntry, now_ms: u64) -> bool {
+    pub(super) fn is_hidden_unknowingly_by(
+        &self,
+        entry: &DefinitionEntry,
+        winner: &DefinitionEntry,
+        now_ms: u64,
+    ) -> bool {
         let mut others = self.0.iter().filter(|other| other.id() != entry.id());
         if entry.id() == winner.id() || entry.version().is_dismissed || others.clone().any(|it| it.supersedes(entry)) {
             return false;
@@ -103,7 +109,7 @@ impl VersionRegister {
 
     /// Returns the key by which the active version is the greatest.
     fn sort_key<'a>(&self, entry: &'a DefinitionEntry, now_ms: u64) -> impl Ord + use<'a> {
-        let is_taken_back = entry.is_taken_back(now_ms);
+        let is_taken_back = entry.is_reverted(now_ms);
         let rank = if entry.is_running(now_ms) {
             entry.version().rank
         } else if is_taken_back && self.has_successor_of_base(entry) {

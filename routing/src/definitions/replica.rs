@@ -92,12 +92,12 @@ impl DefinitionReplica {
     pub(crate) fn set_signers(&mut self, signers: DefinitionSigners) {
         if signers != self.signers {
             self.signers = signers;
-            self.review_signatures();
+            self.recheck_signatures();
         }
     }
 
     /// Whether a version from a member is within the limits, beside `pending_bytes` of others.
-    pub(crate) fn admits(&self, entry: &DefinitionEntry, pending_bytes: usize, now_ms: u64) -> bool {
+    pub(crate) fn is_within_limits(&self, entry: &DefinitionEntry, pending_bytes: usize, now_ms: u64) -> bool {
         // The limit grows with time, so there is always a higher rank. It is too high to depend on a correct clock.
         let max_rank = now_ms.saturating_add(1 << 52);
         let replaced_bytes = self.definitions.entries_of(entry.key()).iter().filter(|known| entry.supersedes(known));
@@ -122,7 +122,7 @@ impl DefinitionReplica {
 
         if self.horizon_ms != self.definitions.horizon_ms() {
             self.horizon_ms = self.definitions.horizon_ms();
-            self.review_signatures();
+            self.recheck_signatures();
         }
     }
 
@@ -136,7 +136,7 @@ impl DefinitionReplica {
     pub(crate) fn import(&mut self, import: ImportedVersion, now_ms: u64) {
         if !import.is_early(now_ms)
             && let Some(entry) = import.into_entry(&self.definitions, now_ms)
-            && self.admits(&entry, 0, now_ms)
+            && self.is_within_limits(&entry, 0, now_ms)
         {
             self.merge([Arc::new(entry)]);
         }
@@ -254,7 +254,7 @@ impl DefinitionReplica {
     }
 
     /// Works out again which versions are signed, and forgets the removals before the horizon.
-    fn review_signatures(&mut self) {
+    fn recheck_signatures(&mut self) {
         self.trust_epoch += 1;
 
         for register in self.definitions.clone().registers() {

@@ -254,8 +254,8 @@ fn forgotten_removal_cannot_be_undone_by_a_replay() {
     host.replica.move_horizon(horizon, signing_key(&host.identity), now_ms);
 
     assert_eq!(host.replica.definitions().register(&site()), None);
-    assert!(!host.replica.admits(&removed, 0, now_ms));
-    assert!(host.replica.admits(host.replica.index().get(kept.id()).unwrap(), 0, now_ms));
+    assert!(!host.replica.is_within_limits(&removed, 0, now_ms));
+    assert!(host.replica.is_within_limits(host.replica.index().get(kept.id()).unwrap(), 0, now_ms));
 
     let mut returning = Host::new(1);
     returning.replica.merge([Arc::clone(&removed), kept]);

@@ -17,7 +17,7 @@ use overlay_wire::HostId;
 
 use super::view::{CertificateStatus, DownReason, MemberView};
 
-/// What an issuer knows of the silent members.
+/// An issuer's record of which silent members are gone.
 #[derive(Debug, Default)]
 pub struct AbsenceTracker {
     /// The members that are gone, each with the start of its silence. That is `None` if it began before a restart.
@@ -58,7 +58,7 @@ impl AbsenceTracker {
 
         let (gone, voters): (Vec<&MemberView>, Vec<&MemberView>) = members.iter().partition(|it| self.stays_gone(it));
         let silent = voters.iter().filter(|member| !member.state.is_reachable());
-        let newly_gone = silent.filter(|member| self.was_connected(&voters, member.since));
+        let newly_gone = silent.filter(|member| self.was_issuer_connected(&voters, member.since));
         self.gone = gone.iter().chain(newly_gone).map(|member| (member.host, Some(member.since))).collect();
 
         let mut overdue = OverdueMembers::default();
@@ -79,7 +79,7 @@ impl AbsenceTracker {
     }
 
     /// Whether the members that were heard after a time show that the issuer was not cut off.
-    fn was_connected(&self, voters: &[&MemberView], since: Instant) -> bool {
+    fn was_issuer_connected(&self, voters: &[&MemberView], since: Instant) -> bool {
         // The issuer counts too.
         let mut all = VoteCount { voters: 1, heard: 1 };
         let mut lasting = all;

@@ -69,8 +69,8 @@ impl OutstandingQueries {
         if !peer.state.is_reachable() {
             peer.restart_contact(now);
         }
-        if peer.pair.is_some() {
-            let message = GossipMessage::Probe { nonce, plain: peer.plain_ours };
+        if peer.channel.is_some() {
+            let message = GossipMessage::Probe { nonce, plain: peer.own_plain_status };
             self.ask(nonce, OutstandingQuery { host: member, kind: QueryKind::Reach, sent: now });
             transport.send(member, &message);
         }
@@ -140,5 +140,5 @@ impl OutstandingQueries {
 
 /// Whether a member is reachable and there is a channel to it.
 fn can_answer(peers: &GossipPeers, member: HostId) -> bool {
-    peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.pair.is_some())
+    peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.channel.is_some())
 }

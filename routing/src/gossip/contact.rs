@@ -1,4 +1,11 @@
-//! First contact: INTRODUCE and its answer, also after a restart of either end.
+//! First contact: the handshake (INTRODUCE and its answer) that sets up the encrypted channel to a member, also after a restart.
+//!
+//! An INTRODUCE is encrypted to the recipient's identity key. The handshake exchanges the hosts' *box keys*, the X25519 keys from which
+//! the channel's keys derive. Checking an INTRODUCE is costly, so each is first charged to a rate limit. A *marked* one has a cheap MAC
+//! in its nonce, which shows that the sender knows the recipient's public identity. It has a limit of its own, which junk cannot use up.
+//!
+//! The same envelope carries two other things: a query whether an identity runs on another machine (see `presence`), and a statement
+//! of the *recovery key*, the offline key that replaces a stolen cluster authority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -45,7 +52,7 @@ pub(super) struct ContactHandler {
     pub(super) introduce_counter: u64,
     limiter: ContactLimiter,
     /// Tags of first contacts that await their answer.
-    tags: BTreeMap<[u8; 8], HostId>,
+    pending_tags: BTreeMap<[u8; 8], HostId>,
     /// The number of members awaiting first contact, counted once a second.
     unreachable_count: u32,
     reconnector: Reconnector,
@@ -55,9 +62,9 @@ pub(super) struct ContactHandler {
 /// The content of a datagram that is sealed to this host's identity.
 pub(super) enum FirstContact {
     Introduce(Box<(VerifiedIntroduce, IntroduceContent)>),
-    Query(Box<OpenedQuery>),
+    PresenceQuery(Box<OpenedQuery>),
     /// An INTRODUCE that has an unverified statement of the recovery key in place of a certificate.
-    Notice(Box<Record>),
+    RecoveryNotice(Box<Record>),
 }
 
 /// An INTRODUCE whose signature was verified.
@@ -68,7 +75,7 @@ pub(super) struct VerifiedIntroduce {
     nonce: u64,
     keys: IntroduceKeys,
     /// Its boot epoch and counter.
-    stamp: (u64, u64),
+    epoch_and_counter: (u64, u64),
 }
 
 impl ContactHandler {
@@ -78,7 +85,7 @@ impl ContactHandler {
             local,
             introduce_counter: 0,
             limiter: ContactLimiter::new(now),
-            tags: BTreeMap::new(),
+            pending_tags: BTreeMap::new(),
             unreachable_count: 0,
             reconnector,
             presence: PresenceResponder::default(),
@@ -86,7 +93,7 @@ impl ContactHandler {
     }
 
     /// Counts the members that do not answer; the more there are, the longer the pauses.
-    pub(super) fn count_awaited(&mut self, peers: &GossipPeers) {
+    pub(super) fn count_unreachable(&mut self, peers: &GossipPeers) {
         self.unreachable_count = peers.values().filter(|peer| peer.contact.next.is_some()).count() as u32;
     }
 
@@ -105,12 +112,12 @@ impl ContactHandler {
         self.limiter.allow(source_of(from), SourceKind::Stranger, now)
     }
 
-    /// Whether the rate limit lets a stream's first message pass.
+    /// Whether the rate limit lets the first message of a stream pass: a WebSocket that carries datagrams where UDP is blocked.
     pub(super) fn allow_hello(&mut self, from: SocketAddr, now: Instant) -> bool {
         self.limiter.allow(source_of(from), SourceKind::Hello, now)
     }
 
-    /// Whether a header is marked for `recipient`, and the rate limit for marked datagrams lets it pass.
+    /// Whether a header has a valid [`ContactMark`] for `recipient`, and the rate limit for marked datagrams lets it pass.
     pub(super) fn allow_marked(
         &mut self,
         from: SocketAddr,
@@ -147,11 +154,11 @@ impl ContactHandler {
         now: Instant,
     ) {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
-        let hurried =
+        let was_retried_early =
             peer.contact.retried_early_at.is_some_and(|at| now.saturating_duration_since(at) < reconnect::GAP);
         let pause = peer.next_contact_pause(&mut transport.rng);
         let (pause, unreachable_count) =
-            if hurried { (pause.min(reconnect::MAX_PAUSE), 0) } else { (pause, self.unreachable_count) };
+            if was_retried_early { (pause.min(reconnect::MAX_PAUSE), 0) } else { (pause, self.unreachable_count) };
         // The retry interval grows when many members are down, to keep retries cheap. If a channel exists, a sealed
         // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
         let attempt = peer.contact.attempt;
@@ -159,7 +166,7 @@ impl ContactHandler {
         if self.unreachable_count < MANY_UNREACHABLE || attempt % 4 == 0 {
             peer.schedule_indirect_search(now);
         }
-        if peer.pair.is_none() || self.unreachable_count < MANY_UNREACHABLE {
+        if peer.channel.is_none() || self.unreachable_count < MANY_UNREACHABLE {
             peer.contact.next = Some(now + pause * (1 + unreachable_count / 64));
         } else {
             peer.contact.next = Some(now + pause * (1 + unreachable_count / 512));
@@ -197,10 +204,11 @@ impl ContactHandler {
         };
         let tag = pending.tag;
         peer.remember_contact(pending);
-        self.tags.insert(tag, host);
-        if self.tags.len() > MAX_PENDING_CONTACTS * transport.peers.len() {
+        self.pending_tags.insert(tag, host);
+        if self.pending_tags.len() > MAX_PENDING_CONTACTS * transport.peers.len() {
             let peers = &transport.peers;
-            self.tags.retain(|tag, host| peers.get(host).is_some_and(|peer| peer.awaits_contact(tag).is_some()));
+            self.pending_tags
+                .retain(|tag, host| peers.get(host).is_some_and(|peer| peer.pending_contact_index(tag).is_some()));
         }
         addresses.iter().for_each(|to| transport.send_raw(host, *to, datagram.clone()));
     }
@@ -232,7 +240,7 @@ impl ContactHandler {
         let secret = StaticSecret::random_from_rng(&mut *rng);
         let ephemeral = PublicKey::from(&secret).to_bytes();
         let keys = IntroduceKeys::new(&secret, &recipient.to_x25519())?;
-        let record = store.get(&record_key(self.local.host))?.clone();
+        let record = store.get(&host_record_key(self.local.host))?.clone();
         self.introduce_counter += 1;
         let mut content = IntroduceContent {
             identity: *self.local.identity.public().as_bytes(),
@@ -268,12 +276,17 @@ impl ContactHandler {
         let key = keys.introduce_key(&self.local.cluster, self.local.host, ephemeral);
         let bytes = sealed.open(&key)?;
         if let Ok(query) = PresenceQuery::decode(&bytes) {
-            return Some(FirstContact::Query(Box::new(OpenedQuery { query, from, ephemeral: *ephemeral, key })));
+            return Some(FirstContact::PresenceQuery(Box::new(OpenedQuery {
+                query,
+                from,
+                ephemeral: *ephemeral,
+                key,
+            })));
         }
         let mut content = IntroduceContent::decode(&bytes).ok()?;
-        // The sender does not matter, and a thief may have revoked it.
+        // The statement has its own signature, so the sender is not checked. Whoever stole the authority's key may have revoked the sender.
         if let Some(statement) = content.certificate.take_if(|record| record.key.kind == RecordKind::AUTHORITY) {
-            return Some(FirstContact::Notice(Box::new(statement)));
+            return Some(FirstContact::RecoveryNotice(Box::new(statement)));
         }
         let identity = IdentityPublic::from_bytes(&content.identity).ok()?;
         let host = identity.host_id();
@@ -283,10 +296,11 @@ impl ContactHandler {
         }
         let signed = introduce_signed_bytes(&self.local.cluster, self.local.host, ephemeral, &content.unsigned_bytes());
         identity.verify(&signed, &content.signature).ok()?;
-        let has_own_records = content.record.key == record_key(host)
+        let has_own_records = content.record.key == host_record_key(host)
             && content.certificate.as_ref().is_none_or(|record| record.key == certificate_key(host));
-        let stamp = (content.boot_epoch, content.counter);
-        let introducer = VerifiedIntroduce { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp };
+        let epoch_and_counter = (content.boot_epoch, content.counter);
+        let introducer =
+            VerifiedIntroduce { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, epoch_and_counter };
         has_own_records.then(|| FirstContact::Introduce(Box::new((introducer, content))))
     }
 
@@ -302,10 +316,10 @@ impl ContactHandler {
         introducer: &VerifiedIntroduce,
         now: Instant,
     ) -> bool {
-        let VerifiedIntroduce { host, from, stamp, .. } = *introducer;
-        let before = transport.newest_before_removal(host);
+        let VerifiedIntroduce { host, from, epoch_and_counter, .. } = *introducer;
+        let seen_before_removal = transport.newest_before_removal(host);
         let Some(peer) = transport.peers.get_mut(&host) else { return false };
-        if peer.contact.newest_seen.max(before).is_some_and(|newest| stamp <= newest) {
+        if peer.contact.newest_seen.max(seen_before_removal).is_some_and(|newest| epoch_and_counter <= newest) {
             return false;
         }
 
@@ -319,7 +333,7 @@ impl ContactHandler {
             && self.unreachable_count < MANY_UNREACHABLE
         {
             // A host that has just started may not know this address, and its next round needs it.
-            peer.add_older_hints(vec![from]);
+            peer.add_fallback_hints(vec![from]);
             return true;
         }
 
@@ -334,7 +348,7 @@ impl ContactHandler {
         store: &RecordStore,
         introducer: &VerifiedIntroduce,
     ) {
-        if let Some(record) = store.get(&record_key(self.local.host)) {
+        if let Some(record) = store.get(&host_record_key(self.local.host)) {
             self.answer_with(transport, introducer, record.clone());
         }
     }
@@ -371,8 +385,8 @@ impl ContactHandler {
         box_key: &[u8; 32],
         sealed: &SealedPayload<'_>,
     ) -> Option<(HostId, IntroduceAckContent, Instant)> {
-        let host = self.tags.get(&tag).copied();
-        let found = host.and_then(|host| Some((host, transport.peers.get(&host)?.awaits_contact(&tag)?)));
+        let host = self.pending_tags.get(&tag).copied();
+        let found = host.and_then(|host| Some((host, transport.peers.get(&host)?.pending_contact_index(&tag)?)));
         let Some((host, at)) = found else {
             transport.outbox.counters.unknown_sender += 1;
             return None;
@@ -405,7 +419,8 @@ impl ContactHandler {
         };
         let bytes = sealed.open(&pending.keys.ack_key(&transcript, &box_shared))?;
         let content = IntroduceAckContent::decode(&bytes).ok()?;
-        let is_expected = content.record.key == record_key(host) || content.record.key.kind == RecordKind::AUTHORITY;
+        let is_expected =
+            content.record.key == host_record_key(host) || content.record.key.kind == RecordKind::AUTHORITY;
         let is_theirs = is_expected && content.nonce == pending.nonce;
         is_theirs.then_some((content, pending.sent))
     }
@@ -414,16 +429,16 @@ impl ContactHandler {
 impl VerifiedIntroduce {
     /// Accepts the INTRODUCE if it comes from a member and is not a replay. It is counted either way.
     pub(super) fn accept(&self, transport: &mut GossipTransport, now: Instant) -> bool {
-        let Self { host, from, stamp, .. } = *self;
-        let before = transport.newest_before_removal(host);
+        let Self { host, from, epoch_and_counter, .. } = *self;
+        let seen_before_removal = transport.newest_before_removal(host);
         let Some(peer) = transport.peers.get_mut(&host) else {
             transport.outbox.counters.unauthenticated += 1;
             return false;
         };
-        let newest_seen = peer.contact.newest_seen.max(before);
-        if newest_seen.is_some_and(|newest| stamp <= newest) {
+        let newest_seen = peer.contact.newest_seen.max(seen_before_removal);
+        if newest_seen.is_some_and(|newest| epoch_and_counter <= newest) {
             transport.outbox.counters.replayed += 1;
-            let older_run = newest_seen.is_some_and(|(epoch, _)| stamp.0 < epoch);
+            let older_run = newest_seen.is_some_and(|(epoch, _)| epoch_and_counter.0 < epoch);
             let recent = peer.last_older_run.is_some_and(|at| now.saturating_duration_since(at) < ALARM_GAP);
             if older_run && !recent {
                 peer.last_older_run = Some(now);
@@ -431,7 +446,7 @@ impl VerifiedIntroduce {
             }
             return false;
         }
-        peer.contact.newest_seen = Some(stamp);
+        peer.contact.newest_seen = Some(epoch_and_counter);
         transport.outbox.counters.received += 1;
         true
     }
@@ -446,6 +461,6 @@ fn certificate_key(host: HostId) -> RecordKey {
     RecordKey { owner: host, kind: RecordKind::CERTIFICATE, shard: 0 }
 }
 
-fn record_key(host: HostId) -> RecordKey {
+fn host_record_key(host: HostId) -> RecordKey {
     RecordKey { owner: host, kind: RecordKind::HOST, shard: 0 }
 }

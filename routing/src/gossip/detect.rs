@@ -12,7 +12,7 @@ use overlay_wire::gossip::{GossipMessage, PlainStatus};
 use rand_core::RngCore as _;
 
 use super::indirect_state::DatagramPath;
-use super::peer::{FailureVerification, HELP_RATE, LossHistory, ProbeStage};
+use super::peer::{FailureVerification, INDIRECT_PROBE_RATE, LossHistory, ProbeStage};
 use super::peers::GossipPeers;
 use super::replacement;
 use super::transport::GossipTransport;
@@ -115,7 +115,7 @@ impl FailureDetector {
         let mut hosts: Vec<HostId> = transport
             .peers
             .after(self.last_probed)
-            .filter(|peer| peer.pair.is_some() && peer.probe.is_none() && peer.verification.next.is_none())
+            .filter(|peer| peer.channel.is_some() && peer.probe.is_none() && peer.verification.next.is_none())
             .filter(|peer| peer.state != MemberState::New)
             .map(|peer| peer.host)
             .take(SMALL_CLUSTER + 1)
@@ -132,7 +132,7 @@ impl FailureDetector {
     /// Advances a round whose deadline has passed.
     pub(super) fn probe_deadline(&self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
-        let (timeout, repetition) = (peer.probe_timeout(), peer.probe_repetition().unwrap_or_default());
+        let (timeout, repetition) = (peer.probe_timeout(), peer.probe_repeat_delay().unwrap_or_default());
         let is_reachable = peer.state.is_reachable();
         let Some(probe) = peer.probe.as_mut() else { return };
         if probe.stage == ProbeStage::Indirect {
@@ -244,7 +244,7 @@ impl FailureDetector {
         }
         let peer = transport.peers.get_mut(&host)?;
         let probe = peer.probe?;
-        let sent = probe.sent_with(nonce)?;
+        let sent = probe.sent_at(nonce)?;
         peer.probe = None;
         if probe.sent != sent {
             peer.outcomes.push(true);
@@ -254,14 +254,14 @@ impl FailureDetector {
         // The member answered in the end, so the earlier failed rounds were packet loss.
         (0..peer.verification.failed.min(MAX_LOSSES)).for_each(|_| self.loss.push(true));
         self.loss.push(false);
-        peer.measure(now.saturating_duration_since(sent));
+        peer.record_rtt(now.saturating_duration_since(sent));
         let validated = from.direct().filter(|at| from == probe.to && peer.validated_source != Some(*at));
         if validated.is_some() {
             peer.validated_source = validated;
         }
-        let heard = peer.plain_heard != probe.plain;
-        peer.plain_heard = probe.plain;
-        let outdated = probe.plain != peer.plain_ours;
+        let heard = peer.acked_plain_status != probe.plain;
+        peer.acked_plain_status = probe.plain;
+        let outdated = probe.plain != peer.own_plain_status;
         Some(AnsweredRound { host, validated, heard, outdated })
     }
 
@@ -274,12 +274,16 @@ impl FailureDetector {
         target: HostId,
         now: Instant,
     ) {
-        let known = transport.peers.get(&target).is_some_and(|peer| peer.pair.is_some());
+        let known = transport.peers.get(&target).is_some_and(|peer| peer.channel.is_some());
         if !known || target == requester {
             return;
         }
         // Without a limit, two members that both ask for help would send each other more than either accepts.
-        if !transport.peers.get_mut(&requester).is_some_and(|peer| peer.help.take(HELP_RATE, 1, now)) {
+        if !transport
+            .peers
+            .get_mut(&requester)
+            .is_some_and(|peer| peer.indirect_probe_budget.take(INDIRECT_PROBE_RATE, 1, now))
+        {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
@@ -288,7 +292,7 @@ impl FailureDetector {
         }
         let own_nonce = transport.rng.next_u64();
         self.indirect_probes.insert(own_nonce, IndirectProbe { requester, nonce, target, sent: now });
-        let Some(plain) = transport.peers.get(&target).map(|peer| peer.plain_ours) else { return };
+        let Some(plain) = transport.peers.get(&target).map(|peer| peer.own_plain_status) else { return };
         transport.send(target, &GossipMessage::Probe { nonce: own_nonce, plain });
     }
 
@@ -345,7 +349,7 @@ pub(super) fn handle_probe(
     plain: PlainStatus,
 ) {
     note_plain(transport, host, plain);
-    let Some(ours) = transport.peers.get(&host).map(|peer| peer.plain_ours) else { return };
+    let Some(ours) = transport.peers.get(&host).map(|peer| peer.own_plain_status) else { return };
     transport.answer(host, &GossipMessage::Ack { nonce, plain: ours, observed: from.direct() }, from);
 }
 
@@ -391,8 +395,8 @@ pub(super) fn note_plain(transport: &mut GossipTransport, host: HostId, plain: P
         return;
     }
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    if peer.plain_theirs != plain {
-        peer.plain_theirs = plain;
+    if peer.their_plain_status != plain {
+        peer.their_plain_status = plain;
         transport.outbox.emit(GossipEvent::PlainStatusChanged { host, plain });
     }
 }
@@ -400,9 +404,9 @@ pub(super) fn note_plain(transport: &mut GossipTransport, host: HostId, plain: P
 /// Changes our plain status for a member, and sends it with a probe at once.
 pub(super) fn set_plain_status(transport: &mut GossipTransport, member: HostId, plain: PlainStatus, now: Instant) {
     if let Some(peer) = transport.peers.get_mut(&member)
-        && peer.plain_ours != plain
+        && peer.own_plain_status != plain
     {
-        peer.plain_ours = plain;
+        peer.own_plain_status = plain;
         if peer.state.is_reachable() && peer.probe.is_none() {
             transport.start_probe(member, now);
         }

@@ -1,5 +1,6 @@
 //! Fetches and serves the chunks of documents ([`overlay_wire::gossip::document`]).
 //!
+//! A document holds data that is too large for records. Its *head*, in a signed record, is the root of a hash tree over its chunks.
 //! A chunk is accepted only if the signed head leads to its hash, so any member may supply it. A document takes effect whole; until then
 //! its previous version stays active. Chunks that two versions share are not fetched again.
 
@@ -34,7 +35,7 @@ pub(super) struct DocumentStore {
     held: BTreeMap<RecordKey, StoredDocument>,
     /// The downloads of incomplete documents.
     fetches: BTreeMap<RecordKey, DocumentFetch>,
-    served: Bucket,
+    serve_budget: Bucket,
 }
 
 struct StoredDocument {
@@ -84,7 +85,7 @@ pub(super) fn head_of(first: usize, bodies: &[Vec<u8>]) -> Vec<u8> {
 
 impl DocumentStore {
     pub(super) fn new(now: Instant) -> Self {
-        Self { held: BTreeMap::new(), fetches: BTreeMap::new(), served: Bucket::full(SERVE_RATE, now) }
+        Self { held: BTreeMap::new(), fetches: BTreeMap::new(), serve_budget: Bucket::full(SERVE_RATE, now) }
     }
 
     /// Starts fetching the document that a stored DOCUMENT record names, reusing any of the `known` bodies that are its chunks. Returns
@@ -152,7 +153,7 @@ impl DocumentStore {
             let Some(fetch) = self.fetches.get_mut(key) else { return false };
             fetch.has_space = has_space;
             // The owner and other members take turns.
-            fetch.source = other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
+            fetch.source = pick_other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
             self.advance(transport, store, *key, now)
         });
         due
@@ -213,7 +214,7 @@ impl DocumentStore {
         fetch.retry_at = now + (RETRY.0 * (1 << (fetch.unanswered / 2).min(8))).min(RETRY.1);
         fetch.unanswered = fetch.unanswered.saturating_add(1);
         let owner = transport.peers.get(&key.owner).filter(|peer| peer.state == MemberState::Up).map(|peer| peer.host);
-        fetch.source = fetch.source.or(owner).or_else(|| other_source(transport, store, key.owner));
+        fetch.source = fetch.source.or(owner).or_else(|| pick_other_source(transport, store, key.owner));
         if let Some(source) = fetch.source {
             transport.send(source, &GossipMessage::Pieces(ChunkMessage::Request(key, missing)));
         }
@@ -232,19 +233,19 @@ impl DocumentStore {
     ) {
         let Some(document) = self.held.get(&key) else { return };
         for chunk in hashes.iter().filter_map(|hash| document.chunks.get(hash)) {
-            let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
+            let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_path_validated()) else { return };
             let cost = (chunk.len() + RecordKey::LEN + 64) as u64;
-            if !self.served.has(SERVE_RATE, cost, now) || !peer.answers.take(ANSWER_RATE, cost, now) {
+            if !self.serve_budget.has(SERVE_RATE, cost, now) || !peer.answer_budget.take(ANSWER_RATE, cost, now) {
                 return;
             }
-            self.served.take(SERVE_RATE, cost, now);
+            self.serve_budget.take(SERVE_RATE, cost, now);
             transport.send(host, &GossipMessage::Pieces(ChunkMessage::Piece(key, chunk.clone())));
         }
     }
 }
 
 /// A member other than the owner that may have its chunks.
-fn other_source(transport: &mut GossipTransport, store: &RecordStore, owner: HostId) -> Option<HostId> {
+fn pick_other_source(transport: &mut GossipTransport, store: &RecordStore, owner: HostId) -> Option<HostId> {
     transport
         .random_reachable(SOURCE_SAMPLE_SIZE, owner)
         .into_iter()

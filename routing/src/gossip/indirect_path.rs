@@ -1,4 +1,4 @@
-//! Finds an indirect path to a member without a direct one: a relay or a stream.
+//! Finds an indirect path to a member without a direct one: a relay (another member that forwards) or a stream (a WebSocket).
 //!
 //! Each host chooses for its own datagrams, and only by path probes that came back. A datagram that merely arrives never changes the
 //! choice, so a path that works in one direction cannot make it flap. `punch` restores the direct path.
@@ -17,13 +17,13 @@ use super::transport::GossipTransport;
 use super::view::{GossipEvent, MemberState};
 
 /// How long a direct first contact is tried before indirect paths are.
-const HEAD_START: Duration = Duration::from_millis(200);
+const DIRECT_HEAD_START: Duration = Duration::from_millis(200);
 /// A direct path is kept while any answer came over it within this time. A member that was stalled answers on all paths at once.
 const DIRECT_GRACE: Duration = Duration::from_millis(500);
 /// The interval between comparisons of relays.
 const COMPARE_EVERY: Duration = Duration::from_secs(20);
 /// The least gain for which the relay is changed, besides a fifth of the round trip.
-const MIN_GAIN: Duration = Duration::from_millis(5);
+const MIN_RTT_GAIN: Duration = Duration::from_millis(5);
 /// Relays drawn at random, besides those that either host has named.
 const RANDOM_RELAYS: usize = 2;
 /// With this many members away, each attempt tries only one relay.
@@ -39,7 +39,7 @@ impl Peer {
     /// Schedules probes of indirect paths, unless a direct answer comes first.
     pub(super) fn schedule_indirect_search(&mut self, now: Instant) {
         if self.features & FEATURE_USES_RELAYS != 0 || self.indirect.stream.is_some() {
-            self.indirect.next_search.get_or_insert(now + HEAD_START);
+            self.indirect.next_search.get_or_insert(now + DIRECT_HEAD_START);
         }
     }
 }
@@ -97,7 +97,7 @@ fn relays_to(transport: &mut GossipTransport, host: HostId) -> Vec<HostId> {
     let Some(peer) = transport.peers.get(&host).filter(|peer| peer.features & FEATURE_USES_RELAYS != 0) else {
         return Vec::new();
     };
-    let named = peer.indirect.helper.iter().chain(&peer.indirect.faster).chain(&peer.reach.relays);
+    let named = peer.indirect.helper.iter().chain(&peer.indirect.faster_relay).chain(&peer.reach.relays);
     let named: Vec<HostId> = named.chain(&transport.relaying.home_relays).copied().collect();
     let mut found = Vec::new();
     for relay in named.into_iter().chain(transport.random_reachable(RANDOM_RELAYS, host)) {
@@ -142,10 +142,10 @@ pub(super) fn handle_answer(
         // Only a stream lets the member relay for this host.
         (Some(IndirectPath::Relay(_)), _, IndirectPath::Stream(_)) | (_, ProbeGoal::Replace, _) => true,
         (_, ProbeGoal::Compare, IndirectPath::Relay(relay)) => {
-            let is_faster = peer.rtt.is_some_and(|old| round_trip + MIN_GAIN.max(old / 5) <= old);
-            let was_faster = peer.indirect.faster.take_if(|faster| *faster == relay).is_some();
-            if is_faster && !was_faster && peer.indirect.faster.is_none() {
-                (peer.indirect.faster, peer.indirect.next_compare) = (Some(relay), Some(now));
+            let is_faster = peer.rtt.is_some_and(|old| round_trip + MIN_RTT_GAIN.max(old / 5) <= old);
+            let was_faster = peer.indirect.faster_relay.take_if(|faster| *faster == relay).is_some();
+            if is_faster && !was_faster && peer.indirect.faster_relay.is_none() {
+                (peer.indirect.faster_relay, peer.indirect.next_compare) = (Some(relay), Some(now));
             }
             is_faster && was_faster
         }
@@ -161,7 +161,7 @@ pub(super) fn handle_answer(
     peer.indirect.forget_probes();
     peer.indirect.in_use = Some((found, since));
     peer.indirect.next_compare = matches!(found, IndirectPath::Relay(_)).then_some(now + COMPARE_EVERY);
-    (peer.validated_source, peer.probe, peer.rtt, peer.indirect.faster) = (None, None, Some(round_trip), None);
+    (peer.validated_source, peer.probe, peer.rtt, peer.indirect.faster_relay) = (None, None, Some(round_trip), None);
     transport.outbox.emit(GossipEvent::PathChanged { host, bypass: Some(found) });
     true
 }

@@ -67,7 +67,7 @@ pub(super) struct CandidateProbe {
 #[derive(Debug, Clone, Default)]
 pub(super) struct DirectPathSearch {
     /// The address that was in use before.
-    pub(super) left: Option<SocketAddr>,
+    pub(super) previous_address: Option<SocketAddr>,
     /// No direct path is tried before this, because the last one soon failed.
     pub(super) cooldown_until: Option<Instant>,
     /// The rounds of punching so far, the step within the current one, and when the next step is due.
@@ -75,7 +75,7 @@ pub(super) struct DirectPathSearch {
     pub(super) step: usize,
     pub(super) next_step: Option<Instant>,
     /// The addresses in the member's last request to punch.
-    pub(super) called_at: Vec<SocketAddr>,
+    pub(super) punch_addresses: Vec<SocketAddr>,
     /// The address that answers, how often in a row, and when it did last.
     pub(super) answering: Option<(SocketAddr, u32, Instant)>,
     /// When that address is asked again.
@@ -96,11 +96,11 @@ pub(super) struct IndirectPathState {
     pub(super) next_search: Option<Instant>,
     /// When other relays are next compared with the one in use, and the one that was faster last time.
     pub(super) next_compare: Option<Instant>,
-    pub(super) faster: Option<HostId>,
+    pub(super) faster_relay: Option<HostId>,
     /// When it last answered any probe directly, however late.
     pub(super) answered_directly: Option<Instant>,
     /// When the last indirect path ended, and how long the search's cooldown was.
-    pub(super) returned: Option<(Instant, Duration)>,
+    pub(super) last_return: Option<(Instant, Duration)>,
 }
 
 impl IndirectPathState {
@@ -114,7 +114,7 @@ impl IndirectPathState {
 
     /// Stops using an indirect path. Returns whether there was one.
     pub(super) fn end(&mut self) -> bool {
-        (self.search, self.probes, self.next_compare, self.faster) = Default::default();
+        (self.search, self.probes, self.next_compare, self.faster_relay) = Default::default();
         self.in_use.take().is_some()
     }
 

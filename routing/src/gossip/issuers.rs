@@ -1,5 +1,6 @@
 //! Gossip's input to an issuer: the members' state, and whether they have had time to report it.
 //!
+//! An issuer's *ledger* is its stored list of tokens, subnets and certificates.
 //! A ledger restored from a backup looks like any other. Only the members can reveal that it is stale, so an issuer
 //! waits for them after every start.
 
@@ -21,7 +22,7 @@ use crate::membership::ClusterState;
 /// The initial and maximum interval between a member's requests for a certificate.
 pub(super) const REQUEST_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// Members notice a restart within some 5 s and retry every 5 s, so by then all that can reach this host have tried.
-const ALONE_AFTER: Duration = Duration::from_secs(10);
+const ASSUME_ALONE_AFTER: Duration = Duration::from_secs(10);
 /// How long records take to arrive once a member answers: a base time, plus extra time per member.
 const EXCHANGE_TIME: (Duration, Duration) = (Duration::from_secs(3), Duration::from_millis(5));
 
@@ -88,7 +89,7 @@ impl IssuerRole {
         let exchange_time = EXCHANGE_TIME.0 + EXCHANGE_TIME.1 * peers.len() as u32;
         self.catch_up = match self.catch_up {
             CatchUp::Waiting(_) if peers.values().any(|peer| peer.state.is_reachable()) => CatchUp::Exchanging(now),
-            CatchUp::Waiting(since) if now >= since + ALONE_AFTER => CatchUp::Done,
+            CatchUp::Waiting(since) if now >= since + ASSUME_ALONE_AFTER => CatchUp::Done,
             CatchUp::Exchanging(since) if now >= since + exchange_time => CatchUp::Done,
             state => state,
         };
@@ -156,7 +157,7 @@ impl IssuerRole {
 }
 
 /// Collects the cluster state for an issuer on this host.
-pub(super) fn heard(sources: TableSources<'_>) -> ClusterState {
+pub(super) fn cluster_state(sources: TableSources<'_>) -> ClusterState {
     let TableSources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
     let own = trust.certificate().map(|held| (host, held));

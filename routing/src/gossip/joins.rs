@@ -22,18 +22,18 @@ use super::transport::GossipTransport;
 /// The most requests that await an answer, and the most halves that await their other.
 const MAX_WAITING: usize = 256;
 /// The requests that are passed on from each budget. Together they must leave room in this host's budget at the issuer.
-const PASS_RATE: Rate = Rate { per_second: 16, burst: 32 };
+const FORWARD_RATE: Rate = Rate { per_second: 16, burst: 32 };
 /// How long either may wait.
-const WAIT: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct JoinForwarder {
     /// The members that publish tokens.
     pub(super) issuers: Vec<HostId>,
     /// The requests that were passed on, by issuer and ticket.
-    passed: BTreeMap<(HostId, u64), (JoinOrigin, Instant)>,
+    forwarded: BTreeMap<(HostId, u64), (JoinOrigin, Instant)>,
     halves: BTreeMap<(HostId, u64), (PayloadHalf, Instant)>,
-    passes: BTreeMap<JoinBudget, Bucket>,
+    forward_budgets: BTreeMap<JoinBudget, Bucket>,
 }
 
 /// The budget that a request was charged to. A token's id travels in clear, so junk can have one too.
@@ -50,10 +50,10 @@ impl JoinForwarder {
         let found = issuers.find(|it| {
             it.authority.has(MemberRights::ISSUER) && it.state.is_reachable() && it.reach.tokens.contains(token)
         });
-        found.map(|peer| peer.host).filter(|_| transport.relaying.serves())
+        found.map(|peer| peer.host).filter(|_| transport.relaying.is_relay())
     }
 
-    pub(super) fn pass(
+    pub(super) fn forward_request(
         &mut self,
         transport: &mut GossipTransport,
         issuer: HostId,
@@ -62,12 +62,16 @@ impl JoinForwarder {
         budget: JoinBudget,
         now: Instant,
     ) {
-        if !self.passes.entry(budget).or_insert_with(|| Bucket::full(PASS_RATE, now)).take(PASS_RATE, 1, now) {
+        if !self.forward_budgets.entry(budget).or_insert_with(|| Bucket::full(FORWARD_RATE, now)).take(
+            FORWARD_RATE,
+            1,
+            now,
+        ) {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
         let (ticket, mut payload) = (transport.rng.next_u64(), Vec::new());
-        remember(&mut self.passed, (issuer, ticket), origin, now);
+        insert_bounded(&mut self.forwarded, (issuer, ticket), origin, now);
         put_socket_addr(&mut payload, origin.address);
         payload.extend_from_slice(datagram);
         for half in PayloadHalf::split(ticket, &payload) {
@@ -83,7 +87,7 @@ impl JoinForwarder {
         now: Instant,
     ) -> Option<(JoinOrigin, Vec<u8>)> {
         let path = JoinPath::Forwarded(member, half.ticket);
-        let payload = self.complete(member, half, now)?;
+        let payload = self.reassemble(member, half, now)?;
         let mut reader = Reader::new(&payload);
         let address = reader.socket_addr("joiner's address").ok()?;
         Some((JoinOrigin { address, path }, reader.rest().to_vec()))
@@ -98,22 +102,22 @@ impl JoinForwarder {
         now: Instant,
     ) -> Option<MemberIntroduction> {
         let key = (issuer, half.ticket);
-        let (origin, _) = *self.passed.get(&key)?;
-        let payload = self.complete(issuer, half, now)?;
-        self.passed.remove(&key);
+        let (origin, _) = *self.forwarded.get(&key)?;
+        let payload = self.reassemble(issuer, half, now)?;
+        self.forwarded.remove(&key);
         let mut reader = Reader::new(&payload);
         let len = reader.u16("answer's length").ok()?;
         let datagram = reader.bytes("answer", len.into()).ok()?.to_vec();
         answer(transport, origin, datagram, SignedCertificate::decode(reader.rest()).ok())
     }
 
-    fn complete(&mut self, member: HostId, half: PayloadHalf, now: Instant) -> Option<Vec<u8>> {
+    fn reassemble(&mut self, member: HostId, half: PayloadHalf, now: Instant) -> Option<Vec<u8>> {
         let key = (member, half.ticket);
         match self.halves.remove(&key).filter(|(other, _)| other.is_second != half.is_second) {
             Some((other, _)) if half.is_second => Some([other.bytes, half.bytes].concat()),
             Some((other, _)) => Some([half.bytes, other.bytes].concat()),
             None => {
-                remember(&mut self.halves, key, half, now);
+                insert_bounded(&mut self.halves, key, half, now);
                 None
             }
         }
@@ -145,8 +149,8 @@ pub(super) fn answer(
 }
 
 /// Adds an entry. The oldest makes room for it.
-fn remember<T>(table: &mut BTreeMap<(HostId, u64), (T, Instant)>, key: (HostId, u64), value: T, now: Instant) {
-    table.retain(|_, (_, at)| now.saturating_duration_since(*at) < WAIT);
+fn insert_bounded<T>(table: &mut BTreeMap<(HostId, u64), (T, Instant)>, key: (HostId, u64), value: T, now: Instant) {
+    table.retain(|_, (_, at)| now.saturating_duration_since(*at) < WAIT_TIMEOUT);
     if table.len() >= MAX_WAITING
         && let Some(oldest) = table.iter().min_by_key(|(_, (_, at))| *at).map(|(key, _)| *key)
     {

@@ -31,11 +31,11 @@ use crate::ownership::PrefixOwner;
 use crate::rib::{ClaimSource, Rib, RouteClaim};
 
 /// How many members a new record is sent to immediately.
-const DIRECT_MEMBERS: usize = 16;
+const PUSH_FANOUT: usize = 16;
 /// The shards that are records.
 const SHARDS: std::ops::Range<u16> = 0..ShardLimits::known(RecordKind::IDENTITIES).in_records as u16;
 /// The minimum interval between two requests to one member.
-const ASK_GAP: Duration = Duration::from_secs(1);
+const REQUEST_GAP: Duration = Duration::from_secs(1);
 
 /// The most addresses of one member whose labels are kept by subscription: a thousand pods in both families.
 pub(super) const MAX_RECEIVED: usize = 2048;
@@ -60,7 +60,7 @@ pub(super) struct LabelTable {
     /// The labels that the shortened ones lack.
     remainders: BTreeMap<IpAddr, RemainderParts>,
     /// The keys that shortened labels keep first.
-    preferred: BTreeSet<String>,
+    preferred_keys: BTreeSet<String>,
     /// The labels that members have sent by subscription.
     received: BTreeMap<(HostId, IpAddr), Arc<LabelSet>>,
     /// Local addresses whose labels are not known yet.
@@ -90,7 +90,7 @@ impl LabelTable {
                 continue;
             }
             let mut remainder = RemainderParts::new();
-            let short = shorten_labels(labels, &self.preferred, &mut remainder);
+            let short = shorten_labels(labels, &self.preferred_keys, &mut remainder);
             self.remainders.insert(*address, remainder);
             if self.published.get(address) != Some(&short) {
                 self.published.insert(*address, short.into_owned());
@@ -106,8 +106,8 @@ impl LabelTable {
     }
 
     /// Sets the keys that shortened labels keep first. Returns this host's labels for [`Self::set_own`] if they must be shortened again.
-    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<ContainerLabels> {
-        let is_new = std::mem::replace(&mut self.preferred, keys) != self.preferred;
+    pub(super) fn set_preferred_keys(&mut self, keys: BTreeSet<String>) -> Option<ContainerLabels> {
+        let is_new = std::mem::replace(&mut self.preferred_keys, keys) != self.preferred_keys;
         (is_new && self.published.values().any(are_shortened)).then(|| std::mem::take(&mut self.given))
     }
 
@@ -164,10 +164,10 @@ impl LabelTable {
     }
 
     /// Merges the labels that members published for addresses that they own.
-    pub(super) fn rebuild(&mut self, sources: TableSources<'_>, rib: &Rib, routes_moved: bool, outbox: &mut Outbox) {
+    pub(super) fn rebuild(&mut self, sources: TableSources<'_>, rib: &Rib, claims_changed: bool, outbox: &mut Outbox) {
         let TableSources { own_host, peers, store, trust, .. } = sources;
-        let mut changed = routes_moved | std::mem::take(&mut self.is_awaiting_changed);
-        if routes_moved {
+        let mut changed = claims_changed | std::mem::take(&mut self.is_awaiting_changed);
+        if claims_changed {
             let of_member = |claim: &&RouteClaim| {
                 matches!(claim.owner, PrefixOwner::Member(_)) && matches!(claim.source, ClaimSource::HostRecord { .. })
             };
@@ -181,8 +181,8 @@ impl LabelTable {
         }
         let mut refusals = Vec::new();
         for peer in peers.values() {
-            let stamp = stamp_of(store, peer);
-            if !routes_moved && self.members.get(&peer.host).is_some_and(|(known, _)| *known == stamp) {
+            let stamp = label_inputs(store, peer);
+            if !claims_changed && self.members.get(&peer.host).is_some_and(|(known, _)| *known == stamp) {
                 continue;
             }
             let (labels, refused) = labels_of(store, peer, rib, self.received_from(peer.host));
@@ -232,7 +232,7 @@ impl LabelTable {
 /// Sends our records to a bounded number of reachable members; in a small cluster, to all of them.
 pub(super) fn send_at_once(transport: &mut GossipTransport, records: &[Record]) {
     let up = transport.peers.values().filter(|peer| peer.state == MemberState::Up);
-    let members: Vec<HostId> = up.take(DIRECT_MEMBERS).map(|peer| peer.host).collect();
+    let members: Vec<HostId> = up.take(PUSH_FANOUT).map(|peer| peer.host).collect();
     for member in members {
         send_records(transport, member, records.to_vec());
     }
@@ -262,7 +262,7 @@ pub(super) fn send_for_address(transport: &mut GossipTransport, store: &RecordSt
 /// Asks a member for the labels of its containers, at most once a second.
 pub(super) fn request(transport: &mut GossipTransport, member: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&member) else { return };
-    if peer.labels.asked.is_some_and(|asked| now.saturating_duration_since(asked) < ASK_GAP) {
+    if peer.labels.asked.is_some_and(|asked| now.saturating_duration_since(asked) < REQUEST_GAP) {
         return;
     }
     peer.labels.asked = Some(now);
@@ -271,7 +271,7 @@ pub(super) fn request(transport: &mut GossipTransport, member: HostId, now: Inst
     transport.send(member, &GossipMessage::Want(documents.into_iter().chain(SHARDS.map(key)).collect()));
 }
 
-fn stamp_of(store: &RecordStore, peer: &Peer) -> LabelInputs {
+fn label_inputs(store: &RecordStore, peer: &Peer) -> LabelInputs {
     let stamp = |record: &Record| {
         let mut signature = [0; 8];
         signature.copy_from_slice(&record.signature[..8]);

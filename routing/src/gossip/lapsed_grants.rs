@@ -37,8 +37,8 @@ impl LapsedGrants {
         Self(changes)
     }
 
-    /// Corrects a member's grants. No issuer has checked these changes, so they never touch one of the members' `subnets`.
-    pub(super) fn correct(&self, member: HostId, grants: &mut Vec<Grant>, subnets: &[Prefix]) {
+    /// Reverts a member's lapsed grants. No issuer has checked these changes, so they never touch one of the members' `subnets`.
+    pub(super) fn revert(&self, member: HostId, grants: &mut Vec<Grant>, subnets: &[Prefix]) {
         for (prefix, action) in self.0.get(&member).into_iter().flatten() {
             if prefix.is_default_route() || subnets.iter().any(|subnet| subnet.overlaps(prefix)) {
                 continue;

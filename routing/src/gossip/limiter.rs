@@ -1,4 +1,6 @@
 //! Rate limits: a bounded number of per-source token buckets, and one budget shared by all unknown sources.
+//!
+//! A *first contact* is gossip's handshake. A *mark* is a cheap MAC in its nonce, which tells it from junk (see [`ContactMark`]).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -41,19 +43,19 @@ struct MarkUses {
 /// The budgets for one kind of source: one per source, and a shared one.
 #[derive(Debug)]
 struct SourceBudgets {
-    common: Bucket,
-    each: BTreeMap<u128, Bucket>,
+    shared: Bucket,
+    buckets: BTreeMap<u128, Bucket>,
     /// The earliest time at which full buckets are removed again.
     next_sweep: Instant,
 }
 
 /// First contacts from one source: twenty a second.
-const PER_SOURCE: Rate = Rate { per_second: 20, burst: 20 };
+const PER_SOURCE_RATE: Rate = Rate { per_second: 20, burst: 20 };
 /// First contacts from all sources that are not known endpoints: about a tenth of a core. Members' endpoints share a
 /// second budget of this size on top of their own, because anyone can forge a member's address to use up its budget.
-const COMMON: Rate = Rate { per_second: 400, burst: 400 };
+const SHARED_RATE: Rate = Rate { per_second: 400, burst: 400 };
 /// The shortest time between two sweeps of all sources. A source's bucket takes this long to recover from one contact.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(1000 / PER_SOURCE.per_second);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(1000 / PER_SOURCE_RATE.per_second);
 
 /// The budget that a source is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,7 +94,7 @@ impl ContactLimiter {
         match kind {
             SourceKind::Member => {
                 let own = self.members.take(source_key(ip, 128), now);
-                own.unwrap_or(false) || self.members.common.take(COMMON, 1, now)
+                own.unwrap_or(false) || self.members.shared.take(SHARED_RATE, 1, now)
             }
             SourceKind::Hello => self.hellos.take_both(source_key(ip, 64), now),
             SourceKind::Stranger => self.strangers.take_both(source_key(ip, 64), now),
@@ -121,29 +123,31 @@ impl MarkUses {
 
 impl SourceBudgets {
     fn new(now: Instant) -> Self {
-        Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
+        Self { shared: Bucket::full(SHARED_RATE, now), buckets: BTreeMap::new(), next_sweep: now }
     }
 
     /// Charges the source's budget and the shared one, if both have tokens left.
     fn take_both(&mut self, source: u128, now: Instant) -> bool {
         // Check the shared budget first, so that sources it rejects are never tracked, however many are forged.
-        self.common.has(COMMON, 1, now) && self.take(source, now).unwrap_or(true) && self.common.take(COMMON, 1, now)
+        self.shared.has(SHARED_RATE, 1, now)
+            && self.take(source, now).unwrap_or(true)
+            && self.shared.take(SHARED_RATE, 1, now)
     }
 
     /// Whether a source has budget left; `None` if too many other sources are active to track it.
     fn take(&mut self, source: u128, now: Instant) -> Option<bool> {
-        if self.each.len() >= MAX_SOURCES && !self.each.contains_key(&source) {
+        if self.buckets.len() >= MAX_SOURCES && !self.buckets.contains_key(&source) {
             if now < self.next_sweep {
                 return None;
             }
             self.next_sweep = now + SWEEP_INTERVAL;
-            self.each.retain(|_, bucket| !bucket.has(PER_SOURCE, PER_SOURCE.burst, now));
-            if self.each.len() >= MAX_SOURCES {
+            self.buckets.retain(|_, bucket| !bucket.has(PER_SOURCE_RATE, PER_SOURCE_RATE.burst, now));
+            if self.buckets.len() >= MAX_SOURCES {
                 return None;
             }
         }
-        let bucket = self.each.entry(source).or_insert_with(|| Bucket::full(PER_SOURCE, now));
-        Some(bucket.take(PER_SOURCE, 1, now))
+        let bucket = self.buckets.entry(source).or_insert_with(|| Bucket::full(PER_SOURCE_RATE, now));
+        Some(bucket.take(PER_SOURCE_RATE, 1, now))
     }
 }
 
@@ -152,7 +156,7 @@ impl SourceBudgets {
 pub struct MemberBudgets {
     rate: Rate,
     cost: u64,
-    each: BTreeMap<HostId, Bucket>,
+    buckets: BTreeMap<HostId, Bucket>,
 }
 
 impl MemberBudgets {
@@ -160,20 +164,20 @@ impl MemberBudgets {
     #[must_use]
     pub fn new(burst: u32, every: Duration) -> Self {
         let cost = every.as_millis() as u64;
-        Self { rate: Rate { per_second: 1000, burst: cost * u64::from(burst) }, cost, each: BTreeMap::new() }
+        Self { rate: Rate { per_second: 1000, burst: cost * u64::from(burst) }, cost, buckets: BTreeMap::new() }
     }
 
     /// Takes one from a member's budget if there is one left.
     pub fn take(&mut self, member: HostId, now: Instant) -> bool {
-        if self.each.len() >= 2 * MAX_MEMBERS && !self.each.contains_key(&member) {
+        if self.buckets.len() >= 2 * MAX_MEMBERS && !self.buckets.contains_key(&member) {
             // Full budgets need no entry. If the table is still too large, the excess belongs to former members.
             let rate = self.rate;
-            self.each.retain(|_, bucket| !bucket.has(rate, rate.burst, now));
-            if self.each.len() >= 2 * MAX_MEMBERS {
-                self.each.clear();
+            self.buckets.retain(|_, bucket| !bucket.has(rate, rate.burst, now));
+            if self.buckets.len() >= 2 * MAX_MEMBERS {
+                self.buckets.clear();
             }
         }
-        let bucket = self.each.entry(member).or_insert_with(|| Bucket::full(self.rate, now));
+        let bucket = self.buckets.entry(member).or_insert_with(|| Bucket::full(self.rate, now));
         bucket.take(self.rate, self.cost, now)
     }
 }
@@ -189,9 +193,9 @@ mod tests {
         let passed = (0..100_000u32)
             .filter(|n| limiter.allow(IpAddr::V4((0x0a00_0000 + n).into()), SourceKind::Stranger, now))
             .count();
-        assert_eq!(passed as u64, COMMON.burst);
-        let remembered = limiter.strangers.each.len() as u64;
-        assert!(remembered <= COMMON.burst, "{remembered} sources are remembered of which nothing was looked at");
+        assert_eq!(passed as u64, SHARED_RATE.burst);
+        let remembered = limiter.strangers.buckets.len() as u64;
+        assert!(remembered <= SHARED_RATE.burst, "{remembered} sources are remembered of which nothing was looked at");
         assert!(limiter.allow("192.0.2.1".parse().expect("address"), SourceKind::Member, now));
     }
 
@@ -205,11 +209,11 @@ mod tests {
             limiter.allow(ip, SourceKind::Stranger, now);
         }
         let passed = (0..1000).filter(|_| limiter.allow(ip, SourceKind::Member, now)).count();
-        assert_eq!(passed as u64, PER_SOURCE.burst + COMMON.burst);
+        assert_eq!(passed as u64, PER_SOURCE_RATE.burst + SHARED_RATE.burst);
         // However many addresses are forged, the work is bounded and each member keeps its own budget.
         let others = (1..=100u8).map(|n| IpAddr::from([198, 51, 100, n]));
         let passed = others.flat_map(|ip| [ip; 100]).filter(|ip| limiter.allow(*ip, SourceKind::Member, now)).count();
-        assert_eq!(passed as u64, 100 * PER_SOURCE.burst);
+        assert_eq!(passed as u64, 100 * PER_SOURCE_RATE.burst);
     }
 
     #[test]
@@ -221,7 +225,7 @@ mod tests {
             limiter.allow(member(n), SourceKind::Member, now);
         });
         let deadline = limiter.members.next_sweep;
-        assert_eq!((limiter.members.each.len(), deadline), (MAX_SOURCES, now + SWEEP_INTERVAL));
+        assert_eq!((limiter.members.buckets.len(), deadline), (MAX_SOURCES, now + SWEEP_INTERVAL));
         (0..5000).for_each(|n| {
             limiter.allow(member(n), SourceKind::Member, now + SWEEP_INTERVAL / 2);
         });
@@ -229,7 +233,7 @@ mod tests {
         // Once they are quiet there is room for others.
         let later = now + Duration::from_secs(2);
         assert!(limiter.allow(member(9999), SourceKind::Member, later));
-        assert_eq!(limiter.members.each.len(), 1);
+        assert_eq!(limiter.members.buckets.len(), 1);
     }
 
     #[test]
@@ -245,7 +249,7 @@ mod tests {
         (0..10_000).for_each(|n| {
             shares.take(host(n), now + Duration::from_secs(20));
         });
-        assert!(shares.each.len() <= 2 * MAX_MEMBERS);
+        assert!(shares.buckets.len() <= 2 * MAX_MEMBERS);
     }
 
     #[test]
@@ -254,7 +258,7 @@ mod tests {
         let mut limiter = ContactLimiter::new(now);
         let ip = "2001:db8::1".parse().expect("address");
         let passed = (0..100).filter(|_| limiter.allow(ip, SourceKind::Stranger, now)).count();
-        assert_eq!(passed as u64, PER_SOURCE.burst);
+        assert_eq!(passed as u64, PER_SOURCE_RATE.burst);
         assert!(!limiter.allow("2001:db8::2".parse().expect("address"), SourceKind::Stranger, now));
         assert!(limiter.allow(ip, SourceKind::Stranger, now + Duration::from_secs(1)));
     }

@@ -99,7 +99,7 @@ impl Peer {
             MemberAuthority::Certificate(held) => ClaimAuthority::Certificate {
                 admitted: held.certificate.admitted,
                 max_prefixes: held.certificate.max_prefixes.into(),
-                expired: (self.cert_status != CertificateStatus::Full).then(|| self.frozen.clone()),
+                expired: (self.cert_status != CertificateStatus::Full).then(|| self.frozen_prefixes.clone()),
             },
         }
     }

@@ -19,11 +19,11 @@ use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
 
 mod absences;
+mod api;
 mod box_keys;
 mod check;
 mod config;
 mod contact;
-mod coordinator;
 mod detect;
 mod documents;
 mod indirect_path;
@@ -81,8 +81,8 @@ pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
 pub use absences::{AbsenceTracker, OverdueMembers};
+pub use api::GossipShortfalls;
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
-pub use coordinator::GossipShortfalls;
 pub use documents::MissingDocument;
 pub use indirect_state::IndirectPath;
 pub use join_origin::JoinOrigin;
@@ -101,10 +101,10 @@ pub use view::{
     MemberView, SharingMode,
 };
 
+use api::FormerMemberCalls;
 use box_keys::BoxKeys;
 use check::OutstandingQueries;
 use contact::ContactHandler;
-use coordinator::FormerMemberCalls;
 use detect::FailureDetector;
 use documents::DocumentStore;
 use issuers::IssuerRole;

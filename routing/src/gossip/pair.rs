@@ -1,5 +1,6 @@
 //! The sealed channel to one member: keys derived from both box keys, the send sequence and the replay window.
 //!
+//! A *box key* is a host's X25519 key for gossip, and to *seal* is to encrypt and authenticate.
 //! One set of keys seals. While either host replaces its box key, other sets are accepted too.
 
 use std::time::Instant;
@@ -18,7 +19,7 @@ use crate::crypto::{ChannelDirection, SealedPayload, SymmetricKey, diffie_hellma
 type ReplayWindow = overlay_wire::replay::ReplayWindow<16>;
 
 /// The most former keys that are accepted. Two hosts that replace their box keys at once leave three.
-const MAX_FORMER: usize = 3;
+const MAX_FORMER_KEYS: usize = 3;
 
 /// The channel to one member for as long as both hosts' runs last.
 pub(super) struct PairChannel {
@@ -36,8 +37,8 @@ pub(super) struct PairChannel {
 
 /// The values that derive from one box key of each host. They stay in a box, so that moving them leaves no copies to wipe.
 pub(super) struct PairKeys {
-    own_box: [u8; 32],
-    their_box: [u8; 32],
+    own_box_key: [u8; 32],
+    their_box_key: [u8; 32],
     send_key: SymmetricKey,
     receive_key: SymmetricKey,
     send_tag: [u8; 8],
@@ -56,7 +57,7 @@ pub(super) enum UnsealError {
 /// The state kept for a channel that ended because its member was removed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EndedChannel {
-    their_box: [u8; 32],
+    their_box_key: [u8; 32],
     their_epoch: u64,
     /// The highest sequence number accepted.
     highest: u64,
@@ -72,31 +73,31 @@ pub(super) struct OpenedDatagram {
 
 impl PairKeys {
     /// Derives the keys; `None` when the member's box key is a small-order point.
-    pub(super) fn new(local: &LocalHost, own: &BoxKey, them: HostId, their_box: [u8; 32]) -> Option<Box<Self>> {
-        let shared = diffie_hellman(&own.secret, &PublicKey::from(their_box))?;
-        Some(Self::from_shared(local, own.public, them, their_box, &shared))
+    pub(super) fn new(local: &LocalHost, own: &BoxKey, them: HostId, their_box_key: [u8; 32]) -> Option<Box<Self>> {
+        let shared = diffie_hellman(&own.secret, &PublicKey::from(their_box_key))?;
+        Some(Self::from_shared(local, own.public, them, their_box_key, &shared))
     }
 
     /// Derives the keys from the secret that both box keys share.
     pub(super) fn from_shared(
         local: &LocalHost,
-        own_box: [u8; 32],
+        own_box_key: [u8; 32],
         them: HostId,
-        their_box: [u8; 32],
+        their_box_key: [u8; 32],
         shared: &SharedSecret,
     ) -> Box<Self> {
         let out = ChannelDirection {
             cluster: &local.cluster,
             from: local.host,
             to: them,
-            from_box: own_box,
-            to_box: their_box,
+            from_box: own_box_key,
+            to_box: their_box_key,
         };
         let back = ChannelDirection { from: out.to, to: out.from, from_box: out.to_box, to_box: out.from_box, ..out };
         let lower = if local.host < them { out } else { back };
         Box::new(Self {
-            own_box,
-            their_box,
+            own_box_key,
+            their_box_key,
             send_key: out.seal_key(shared),
             receive_key: back.seal_key(shared),
             send_tag: out.tag(shared),
@@ -114,8 +115,8 @@ impl PairChannel {
         Self { their_epoch, sequence: ended_at, keys, next: None, confirmed: None, former: Vec::new() }
     }
 
-    pub(super) fn is_for(&self, their_box: &[u8; 32], their_epoch: u64) -> bool {
-        self.keys.their_box == *their_box && self.their_epoch == their_epoch
+    pub(super) fn is_for(&self, their_box_key: &[u8; 32], their_epoch: u64) -> bool {
+        self.keys.their_box_key == *their_box_key && self.their_epoch == their_epoch
     }
 
     pub(super) fn their_epoch(&self) -> u64 {
@@ -125,7 +126,7 @@ impl PairChannel {
     /// The state to keep when the member is removed.
     pub(super) fn end(&self, newest_seen: Option<(u64, u64)>) -> EndedChannel {
         EndedChannel {
-            their_box: self.keys.their_box,
+            their_box_key: self.keys.their_box_key,
             their_epoch: self.their_epoch,
             highest: self.highest(),
             newest_seen,
@@ -134,7 +135,7 @@ impl PairChannel {
 
     /// Resumes from an ended channel with the same keys, so that nothing it could have accepted is accepted again.
     pub(super) fn resume(mut self, ended: Option<&EndedChannel>) -> Self {
-        if let Some(ended) = ended.filter(|ended| self.is_for(&ended.their_box, ended.their_epoch)) {
+        if let Some(ended) = ended.filter(|ended| self.is_for(&ended.their_box_key, ended.their_epoch)) {
             self.keys.window = ReplayWindow::above(ended.highest);
         }
         self
@@ -209,8 +210,8 @@ impl PairChannel {
             return Err(UnsealError::Replayed);
         }
 
-        let own_box = keys.own_box;
-        if self.next.as_ref().is_some_and(|next| next.own_box == own_box) {
+        let own_box_key = keys.own_box_key;
+        if self.next.as_ref().is_some_and(|next| next.own_box_key == own_box_key) {
             self.confirmed.get_or_insert(now);
         }
         Ok(OpenedDatagram { message: content.message.to_vec(), is_newest: content.sequence > highest })
@@ -218,7 +219,7 @@ impl PairChannel {
 
     /// Accepts datagrams for this host's next box key, or with `None` no longer does.
     pub(super) fn set_next(&mut self, local: &LocalHost, next: Option<&BoxKey>, them: HostId) {
-        self.next = next.and_then(|next| PairKeys::new(local, next, them, self.keys.their_box));
+        self.next = next.and_then(|next| PairKeys::new(local, next, them, self.keys.their_box_key));
         self.confirmed = None;
     }
 
@@ -241,15 +242,15 @@ impl PairChannel {
     }
 
     /// Changes to the member's new box key, and accepts its former one until `until`. Returns `None` if the key is not usable.
-    pub(super) fn follow(
+    pub(super) fn switch_to_their_new_key(
         &mut self,
         local: &LocalHost,
         own: &BoxKeys,
         them: HostId,
-        their_box: [u8; 32],
+        their_box_key: [u8; 32],
         until: Instant,
     ) -> Option<()> {
-        let derive = |old: &PairKeys| PairKeys::new(local, own.find(&old.own_box)?, them, their_box);
+        let derive = |old: &PairKeys| PairKeys::new(local, own.find(&old.own_box_key)?, them, their_box_key);
         let keys = derive(&self.keys)?;
         if let Some(next) = self.next.take() {
             self.next = derive(&next);
@@ -261,8 +262,8 @@ impl PairChannel {
     }
 
     /// The box key that the member has just replaced, while it is accepted.
-    pub(super) fn their_former_box(&self) -> Option<[u8; 32]> {
-        self.former.iter().rev().map(|(keys, _)| keys.their_box).find(|key| *key != self.keys.their_box)
+    pub(super) fn their_former_box_key(&self) -> Option<[u8; 32]> {
+        self.former.iter().rev().map(|(keys, _)| keys.their_box_key).find(|key| *key != self.keys.their_box_key)
     }
 
     /// Accepts these keys until `until`, unless it has them already.
@@ -270,7 +271,7 @@ impl PairChannel {
         if self.receive_tags().any(|tag| tag == keys.receive_tag) {
             return;
         }
-        if self.former.len() >= MAX_FORMER {
+        if self.former.len() >= MAX_FORMER_KEYS {
             self.former.remove(0);
         }
         self.former.push((keys, until));

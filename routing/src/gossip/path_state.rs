@@ -17,24 +17,24 @@ pub(super) struct PathSelection {
     pub(super) next_return: Option<Instant>,
     pub(super) return_pause: Duration,
     /// Answers from the preferred address in a row.
-    pub(super) answers: u32,
+    pub(super) consecutive_answers: u32,
     /// When we next try to leave the current path while it loses packets, and the interval after that.
     pub(super) next_failover: Option<Instant>,
     pub(super) failover_pause: Duration,
     /// When the address in use last changed.
-    pub(super) moved: Option<Instant>,
+    pub(super) moved_at: Option<Instant>,
     /// When first contact was made, at whichever address answered first.
     pub(super) first_contact_at: Option<Instant>,
     /// Its address on a private link that this host shares, for as long as that answers.
-    pub(super) near: Option<SocketAddr>,
+    pub(super) shared_link_address: Option<SocketAddr>,
     /// When such an address is next probed.
-    pub(super) next_near: Option<Instant>,
+    pub(super) next_shared_link_probe: Option<Instant>,
 }
 
 impl PathSelection {
     /// Notes that first contact was made.
     pub(super) fn note_first_contact(&mut self, now: Instant) {
-        (self.first_contact_at, self.next_return, self.next_near) = (Some(now), None, None);
+        (self.first_contact_at, self.next_return, self.next_shared_link_probe) = (Some(now), None, None);
     }
 
     /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
@@ -78,5 +78,5 @@ pub(super) enum ProbePurpose {
     /// This is one of several answers needed before switching to the address.
     Return,
     /// Prefer this address from now on, because it is on a shared link.
-    Near,
+    SharedLink,
 }

@@ -27,7 +27,7 @@ use super::view::{GossipEvent, MemberAuthority, MemberState};
 /// How long the answer to a path probe may take.
 const PATH_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many consecutive answers the preferred address must give before we return to it.
-const RETURN_AFTER: u32 = 3;
+const ANSWERS_TO_RETURN: u32 = 3;
 /// The initial and maximum interval between probes of a member's preferred address.
 const RETURN_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
 /// The initial and maximum interval between attempts to leave a path that loses packets.
@@ -38,13 +38,13 @@ const FAILOVER_AFTER: Duration = Duration::from_secs(2);
 const HIGHER_ID_DELAY: Duration = Duration::from_secs(5);
 /// How long the member with the lower host id stays at an address after switching to it. Without this, two members that
 /// switch at the same time could chase each other forever.
-const HOLD: Duration = Duration::from_millis(1500);
+const MIN_TIME_ON_PATH: Duration = Duration::from_millis(1500);
 /// A member behind a NAT sends to each member at least this often. RFC 4787, section 4.3, asks for mappings of two
 /// minutes, but some last only 20 s.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// Within this time after first contact, one answer from the preferred address is enough. Later the address may be
 /// flapping.
-const NEW_FOR: Duration = Duration::from_secs(60);
+const QUICK_RETURN_WINDOW: Duration = Duration::from_secs(60);
 /// Each tick probes one preferred address, plus one for each group of this many members. Every member is probed
 /// within this many ticks.
 const MEMBERS_PER_RETURN_PROBE: usize = 16;
@@ -65,7 +65,7 @@ pub enum DataPath {
 impl Peer {
     /// The address to use for as long as it answers: the configured one, then one on a shared link, then the first published.
     fn preferred(&self) -> Option<SocketAddr> {
-        let near = self.paths.near.as_ref().filter(|near| self.published.contains(near));
+        let near = self.paths.shared_link_address.as_ref().filter(|near| self.published.contains(near));
         self.member.endpoints.first().or(near).or(self.published.first()).copied()
     }
 
@@ -79,7 +79,7 @@ impl Peer {
 
     /// Whether this is the address at which the member sees this host over the path in use.
     fn sees_us_at(&self, address: Option<SocketAddr>) -> bool {
-        self.is_proven() && address.is_some() && self.observed == address
+        self.is_path_validated() && address.is_some() && self.observed == address
     }
 }
 
@@ -176,20 +176,23 @@ pub(super) fn handle_path_ack(
     }
     let proven = match probe.purpose {
         ProbePurpose::Failover | ProbePurpose::FirstReturn => true,
-        ProbePurpose::Near => {
-            (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
+        ProbePurpose::SharedLink => {
+            (peer.paths.shared_link_address, peer.paths.next_return, peer.paths.consecutive_answers) =
+                (Some(from), None, 0);
             false
         }
         ProbePurpose::Return => {
-            peer.paths.answers += 1;
-            peer.paths.answers >= RETURN_AFTER && peer.preferred() == Some(from)
+            peer.paths.consecutive_answers += 1;
+            peer.paths.consecutive_answers >= ANSWERS_TO_RETURN && peer.preferred() == Some(from)
         }
     };
     if proven {
         peer.paths.probes.clear();
-        let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
-        if let (ProbePurpose::Failover, Some(home)) = (probe.purpose, home) {
-            peer.paths.avoid(home, now);
+        let preferred_address = peer
+            .preferred()
+            .filter(|preferred_address| peer.endpoint == Some(*preferred_address) && from != *preferred_address);
+        if let (ProbePurpose::Failover, Some(preferred_address)) = (probe.purpose, preferred_address) {
+            peer.paths.avoid(preferred_address, now);
         }
         use_path(transport, host, from, now);
     }
@@ -197,18 +200,18 @@ pub(super) fn handle_path_ack(
 }
 
 /// Switches to the source of the newest authenticated datagram, and sends from the address on which it arrived.
-pub(super) fn follow(transport: &mut GossipTransport, host: HostId, from: SocketAddr, now: Instant) {
+pub(super) fn switch_to_source(transport: &mut GossipTransport, host: HostId, from: SocketAddr, now: Instant) {
     let has_lower_id = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.endpoint != Some(from) {
-        let is_recent = peer.paths.moved.is_some_and(|at| now.saturating_duration_since(at) < HOLD);
+        let is_recent = peer.paths.moved_at.is_some_and(|at| now.saturating_duration_since(at) < MIN_TIME_ON_PATH);
         // Hold only an address that the member published or that was configured. Otherwise an attacker whose copy of a
         // datagram arrives before the original could hold the path.
         let is_known = |at: &SocketAddr| peer.member.endpoints.contains(at) || peer.published.contains(at);
         if has_lower_id && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
             return;
         }
-        peer.paths.moved = Some(now);
+        peer.paths.moved_at = Some(now);
     }
     transport.move_endpoint(host, from);
 }
@@ -217,8 +220,8 @@ pub(super) fn follow(transport: &mut GossipTransport, host: HostId, from: Socket
 pub(super) fn use_path(transport: &mut GossipTransport, host: HostId, to: SocketAddr, now: Instant) {
     transport.move_endpoint(host, to);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.paths.answers = 0;
-    peer.paths.moved = Some(now);
+    peer.paths.consecutive_answers = 0;
+    peer.paths.moved_at = Some(now);
     peer.probe = None;
     if peer.validated_source != Some(to) {
         peer.validated_source = Some(to);
@@ -232,52 +235,58 @@ pub(super) fn use_path(transport: &mut GossipTransport, host: HostId, to: Socket
 pub(super) fn return_tick(transport: &mut GossipTransport, now: Instant) {
     let due = |peer: &Peer| {
         let paths = &peer.paths;
-        let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
-        let is_avoided = paths.avoided.is_some_and(|avoided| avoided.address == home && now < avoided.until);
-        let is_due =
-            peer.is_up_directly() && peer.pair.is_some() && !is_avoided && paths.next_return.is_none_or(|at| at <= now);
-        is_due.then_some((paths.next_return, peer.host, home))
+        let preferred_address = peer
+            .preferred()
+            .filter(|preferred_address| peer.endpoint.is_some_and(|current| current != *preferred_address))?;
+        let is_avoided =
+            paths.avoided.is_some_and(|avoided| avoided.address == preferred_address && now < avoided.until);
+        let is_due = peer.is_up_directly()
+            && peer.channel.is_some()
+            && !is_avoided
+            && paths.next_return.is_none_or(|at| at <= now);
+        is_due.then_some((paths.next_return, peer.host, preferred_address))
     };
     let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = transport.peers.values().filter_map(due).collect();
     due.sort_unstable();
     due.truncate(1 + transport.peers.len() / MEMBERS_PER_RETURN_PROBE);
-    due.into_iter().for_each(|(_, host, home)| probe_preferred(transport, host, home, now));
+    due.into_iter().for_each(|(_, host, preferred_address)| probe_preferred(transport, host, preferred_address, now));
 }
 
 /// Probes members' addresses in the networks of this host's own links. Many sites use the same private range, so such an address is
 /// preferred only once it has answered.
-pub(super) fn near_tick(transport: &mut GossipTransport, links: &[Prefix], now: Instant) {
+pub(super) fn shared_link_tick(transport: &mut GossipTransport, links: &[Prefix], now: Instant) {
     let due = |peer: &Peer| {
-        let is_due = peer.is_up_directly() && peer.paths.next_near.is_none_or(|at| at <= now);
-        let near = peer.address_on(links).filter(|near| is_due && peer.paths.near != Some(*near))?;
+        let is_due = peer.is_up_directly() && peer.paths.next_shared_link_probe.is_none_or(|at| at <= now);
+        let near = peer.address_on(links).filter(|near| is_due && peer.paths.shared_link_address != Some(*near))?;
         Some((peer.host, near))
     };
     let most = 1 + transport.peers.len() / MEMBERS_PER_RETURN_PROBE;
     let due: Vec<(HostId, SocketAddr)> = transport.peers.values().filter_map(due).take(most).collect();
     for (host, near) in due {
         if let Some(paths) = transport.peers.get_mut(&host).map(|peer| &mut peer.paths) {
-            let known_for =
-                paths.first_contact_at.map_or(NEW_FOR, |contacted_at| now.saturating_duration_since(contacted_at));
-            paths.next_near = Some(now + known_for.min(RETURN_PAUSE.1));
+            let known_for = paths
+                .first_contact_at
+                .map_or(QUICK_RETURN_WINDOW, |contacted_at| now.saturating_duration_since(contacted_at));
+            paths.next_shared_link_probe = Some(now + known_for.min(RETURN_PAUSE.1));
         }
-        try_path(transport, host, near, ProbePurpose::Near, now);
+        try_path(transport, host, near, ProbePurpose::SharedLink, now);
     }
 }
 
-fn probe_preferred(transport: &mut GossipTransport, host: HostId, home: SocketAddr, now: Instant) {
+fn probe_preferred(transport: &mut GossipTransport, host: HostId, preferred_address: SocketAddr, now: Instant) {
     let mut purpose = ProbePurpose::Return;
     if let Some(peer) = transport.peers.get_mut(&host) {
         let paths = &mut peer.paths;
         let known_for = paths.first_contact_at.map(|contacted_at| now.saturating_duration_since(contacted_at));
-        let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
+        let pause = if let Some(time) = known_for.filter(|time| *time < QUICK_RETURN_WINDOW) {
             purpose = ProbePurpose::FirstReturn;
             // The answer may be lost, so retry after one second, then two, four and so on.
             time.max(Duration::from_secs(1))
         } else {
             if paths.probes.iter().any(|probe| probe.purpose == ProbePurpose::Return) || paths.return_pause.is_zero() {
                 // The last one was not answered, or this is the first.
-                paths.near.take_if(|_| !paths.return_pause.is_zero());
-                paths.answers = 0;
+                paths.shared_link_address.take_if(|_| !paths.return_pause.is_zero());
+                paths.consecutive_answers = 0;
                 paths.return_pause = (paths.return_pause * 2).clamp(RETURN_PAUSE.0, RETURN_PAUSE.1);
             } else {
                 paths.return_pause = RETURN_PAUSE.0;
@@ -287,7 +296,7 @@ fn probe_preferred(transport: &mut GossipTransport, host: HostId, home: SocketAd
         paths.next_return = Some(now + pause);
         paths.probes.retain(|probe| probe.purpose != ProbePurpose::Return);
     }
-    try_path(transport, host, home, purpose, now);
+    try_path(transport, host, preferred_address, purpose, now);
 }
 
 /// Keeps the mappings of a NAT open by probing idle members. Members that see a local address are on this side of the
@@ -316,7 +325,7 @@ pub(super) fn keepalive_tick(
 
 /// Called when a member without a direct path publishes new addresses. Both ends try each other immediately, which is what opens
 /// a path through two NATs. Returns whether there are new ones.
-pub(super) fn contact_moved(peers: &mut GossipPeers, record: &Record, now: Instant) -> bool {
+pub(super) fn contact_new_addresses(peers: &mut GossipPeers, record: &Record, now: Instant) -> bool {
     let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
     let Some(peer) = peers.get_mut(&record.key.owner) else { return false };
     let candidates = peer.candidates();

@@ -1,4 +1,6 @@
 //! This host's state for one member, apart from its records: channel, addresses, probes and verdicts.
+//!
+//! A *round* is one liveness probe with its repetition and the probes through other members. *Plain* means unencrypted GRE or IPIP.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -33,22 +35,22 @@ pub(super) const ANSWER_RATE: Rate = Rate { per_second: 48 * 1024, burst: 192 * 
 pub(super) const DIGEST_RATE: Rate = Rate { per_second: 2, burst: 8 };
 /// Indirect probes made for one member. A host that has lost half of a large cluster asks each remaining member for
 /// about six a second.
-pub(super) const HELP_RATE: Rate = Rate { per_second: 32, burst: 128 };
+pub(super) const INDIRECT_PROBE_RATE: Rate = Rate { per_second: 32, burst: 128 };
 /// Bytes of gossip that are relayed for one member. It may need a relay for all of a large cluster.
 pub(super) const RELAYED_RATE: Rate = Rate { per_second: 256 * 1024, burst: 1024 * 1024 };
 /// The first retry of a first contact.
-const CONTACT_FIRST: Duration = Duration::from_millis(100);
+const FIRST_CONTACT_RETRY: Duration = Duration::from_millis(100);
 /// How long after a change of keys probes keep to the usual address: one round.
-const FRESH_KEYS: Duration = Duration::from_millis(500);
+const KEY_CHANGE_GRACE: Duration = Duration::from_millis(500);
 /// The longest pause between first contacts.
 const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 /// First contacts whose answers are still awaited, per member.
 pub(super) const MAX_PENDING_CONTACTS: usize = 4;
 /// Outcomes remembered.
-const OUTCOMES: u32 = 64;
+const LOSS_WINDOW: u32 = 64;
 /// How many outcomes are needed to estimate one member's loss. In a large cluster a member is probed only every few
 /// minutes.
-const ENOUGH_OUTCOMES: u32 = 24;
+const MIN_LOSS_SAMPLES: u32 = 24;
 /// How long the previous GRE key stays valid.
 pub(super) const GRE_KEY_OVERLAP: Duration = Duration::from_secs(5);
 /// Addresses tried for one member.
@@ -59,14 +61,14 @@ pub(super) struct Peer {
     pub(super) authority: MemberAuthority,
     pub(super) cert_status: CertificateStatus,
     /// The pool prefixes that it may keep announcing while its certificate is outside its validity period.
-    pub(super) frozen: BTreeSet<Prefix>,
+    pub(super) frozen_prefixes: BTreeSet<Prefix>,
     /// Whether its certificate has expired, and this host cuts such members off.
-    pub(super) is_cut_off: bool,
+    pub(super) is_expired_and_cut_off: bool,
     pub(super) host: HostId,
     pub(super) state: MemberState,
     pub(super) since: Instant,
     pub(super) down_reason: Option<DownReason>,
-    pub(super) pair: Option<PairChannel>,
+    pub(super) channel: Option<PairChannel>,
     pub(super) previous_gre_key: Option<(u32, Instant)>,
     /// The source of the newest authenticated datagram.
     pub(super) endpoint: Option<SocketAddr>,
@@ -100,18 +102,18 @@ pub(super) struct Peer {
     /// The feature bits of its HOST record, and its REACH record.
     pub(super) features: u64,
     pub(super) reach: ReachBody,
-    pub(super) plain_ours: PlainStatus,
+    pub(super) own_plain_status: PlainStatus,
     /// The last plain status that it heard from us: the one in the newest probe that it answered.
-    pub(super) plain_heard: PlainStatus,
-    pub(super) plain_theirs: PlainStatus,
-    pub(super) bucket: Bucket,
+    pub(super) acked_plain_status: PlainStatus,
+    pub(super) their_plain_status: PlainStatus,
+    pub(super) receive_budget: Bucket,
     /// Limits the work on datagrams that are then rejected.
-    pub(super) rejected: Bucket,
+    pub(super) rejected_budget: Bucket,
     /// Its remaining budgets: bytes of records, answers to digests, probes on its behalf, and relayed gossip.
-    pub(super) answers: Bucket,
-    pub(super) digests: Bucket,
-    pub(super) help: Bucket,
-    pub(super) relayed: Bucket,
+    pub(super) answer_budget: Bucket,
+    pub(super) digest_budget: Bucket,
+    pub(super) indirect_probe_budget: Bucket,
+    pub(super) relay_budget: Bucket,
     /// When it was last probed ahead of schedule, because something unexpected came from it.
     pub(super) last_prompt_probe: Option<Instant>,
     /// When a rumour last made us probe it.
@@ -212,7 +214,7 @@ pub(super) enum ProbeStage {
 
 impl LivenessProbe {
     /// When the probe that this nonce belongs to was sent.
-    pub(super) fn sent_with(&self, nonce: u64) -> Option<Instant> {
+    pub(super) fn sent_at(&self, nonce: u64) -> Option<Instant> {
         let repeated = self.repeated.filter(|(again, _)| *again == nonce).map(|(_, sent)| sent);
         if nonce == self.nonce { Some(self.sent) } else { repeated }
     }
@@ -242,14 +244,14 @@ impl Peer {
         Self {
             authority,
             cert_status: CertificateStatus::Full,
-            frozen: BTreeSet::new(),
-            is_cut_off: false,
+            frozen_prefixes: BTreeSet::new(),
+            is_expired_and_cut_off: false,
             host: member.host_id(),
             member,
             state: MemberState::New,
             since: now,
             down_reason: None,
-            pair: None,
+            channel: None,
             previous_gre_key: None,
             endpoint: None,
             source: None,
@@ -265,7 +267,7 @@ impl Peer {
             rounds: LossHistory::default(),
             contact: ContactState {
                 next: Some(first_contact),
-                pause: CONTACT_FIRST,
+                pause: FIRST_CONTACT_RETRY,
                 attempt: 0,
                 pending: VecDeque::new(),
                 retried_early_at: None,
@@ -278,15 +280,15 @@ impl Peer {
             indirect: IndirectPathState::default(),
             features: 0,
             reach: ReachBody::default(),
-            plain_ours: PlainStatus::default(),
-            plain_heard: PlainStatus::default(),
-            plain_theirs: PlainStatus::default(),
-            bucket: Bucket::full(MEMBER_RATE, now),
-            rejected: Bucket::full(REJECTED_RATE, now),
-            answers: Bucket::full(ANSWER_RATE, now),
-            digests: Bucket::full(DIGEST_RATE, now),
-            help: Bucket::full(HELP_RATE, now),
-            relayed: Bucket::full(RELAYED_RATE, now),
+            own_plain_status: PlainStatus::default(),
+            acked_plain_status: PlainStatus::default(),
+            their_plain_status: PlainStatus::default(),
+            receive_budget: Bucket::full(MEMBER_RATE, now),
+            rejected_budget: Bucket::full(REJECTED_RATE, now),
+            answer_budget: Bucket::full(ANSWER_RATE, now),
+            digest_budget: Bucket::full(DIGEST_RATE, now),
+            indirect_probe_budget: Bucket::full(INDIRECT_PROBE_RATE, now),
+            relay_budget: Bucket::full(RELAYED_RATE, now),
             last_prompt_probe: None,
             last_rumour: None,
             last_older_run: None,
@@ -335,13 +337,13 @@ impl Peer {
     }
 
     /// Adds addresses that are older than all existing hints.
-    pub(super) fn add_older_hints(&mut self, older: Vec<SocketAddr>) {
+    pub(super) fn add_fallback_hints(&mut self, older: Vec<SocketAddr>) {
         let newer = std::mem::replace(&mut self.hints, older);
         self.add_hints(newer);
     }
 
     /// Whether it answered a probe on the path that datagrams take.
-    pub(super) fn is_proven(&self) -> bool {
+    pub(super) fn is_path_validated(&self) -> bool {
         self.indirect.in_use.is_some() || self.validated_source.is_some() && self.validated_source == self.endpoint
     }
 
@@ -368,7 +370,7 @@ impl Peer {
         if let Some(indirect) = self.indirect.current() {
             return Some(DatagramPath::IndirectPath(indirect));
         }
-        if self.keys_changed_at.is_some_and(|at| now.saturating_duration_since(at) < FRESH_KEYS) {
+        if self.keys_changed_at.is_some_and(|at| now.saturating_duration_since(at) < KEY_CHANGE_GRACE) {
             return self.address().map(DatagramPath::Direct);
         }
 
@@ -386,7 +388,7 @@ impl Peer {
     }
 
     /// The index of the pending first contact with this tag.
-    pub(super) fn awaits_contact(&self, tag: &[u8; 8]) -> Option<usize> {
+    pub(super) fn pending_contact_index(&self, tag: &[u8; 8]) -> Option<usize> {
         self.contact.pending.iter().position(|pending| pending.tag == *tag)
     }
 
@@ -399,20 +401,20 @@ impl Peer {
 
     /// When an unanswered probe is repeated: after half its timeout, but no sooner than one and a half round trips. It
     /// is not repeated if that would reach the timeout.
-    pub(super) fn probe_repetition(&self) -> Option<Duration> {
+    pub(super) fn probe_repeat_delay(&self) -> Option<Duration> {
         let timeout = self.probe_timeout();
         let pause = (timeout / 2).max(self.rtt.unwrap_or_default() * 3 / 2);
         (pause < timeout).then_some(pause)
     }
 
     /// Folds a measured round trip into the smoothed value (RFC 6298: one eighth).
-    pub(super) fn measure(&mut self, rtt: Duration) {
+    pub(super) fn record_rtt(&mut self, rtt: Duration) {
         self.rtt = Some(self.rtt.map_or(rtt, |smoothed| (smoothed * 7 + rtt) / 8));
     }
 
     /// Starts trying first contact from the beginning.
     pub(super) fn restart_contact(&mut self, at: Instant) {
-        self.contact.pause = CONTACT_FIRST;
+        self.contact.pause = FIRST_CONTACT_RETRY;
         self.contact.attempt = 0;
         self.contact.next = Some(at);
     }
@@ -434,7 +436,7 @@ impl Peer {
 
     pub(super) fn gre_keys(&self, now: Instant) -> Option<(u32, Option<u32>)> {
         let previous = self.previous_gre_key.filter(|(_, until)| now < *until).map(|(key, _)| key);
-        self.pair.as_ref().map(|pair| (pair.gre_key(), pair.other_gre_key().or(previous)))
+        self.channel.as_ref().map(|channel| (channel.gre_key(), channel.other_gre_key().or(previous)))
     }
 }
 
@@ -464,22 +466,22 @@ impl LossHistory {
     }
 
     pub(super) fn load((lost, count): (u64, u32)) -> Self {
-        Self { lost, count: count.min(OUTCOMES) }
+        Self { lost, count: count.min(LOSS_WINDOW) }
     }
 
     pub(super) fn push(&mut self, lost: bool) {
         self.lost = self.lost << 1 | u64::from(lost);
-        self.count = (self.count + 1).min(OUTCOMES);
+        self.count = (self.count + 1).min(LOSS_WINDOW);
     }
 
     /// Whether there are enough outcomes to estimate loss.
     pub(super) fn has_enough(&self) -> bool {
-        self.count >= ENOUGH_OUTCOMES
+        self.count >= MIN_LOSS_SAMPLES
     }
 
     /// The percentage of remembered outcomes that were losses.
     pub(super) fn loss_percent(&self) -> u8 {
-        let known = if self.count == 0 { 0 } else { u64::MAX >> (OUTCOMES - self.count) };
+        let known = if self.count == 0 { 0 } else { u64::MAX >> (LOSS_WINDOW - self.count) };
         let lost = (self.lost & known).count_ones();
         (lost * 100).checked_div(self.count).unwrap_or(0) as u8
     }

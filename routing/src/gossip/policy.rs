@@ -1,4 +1,4 @@
-//! The cluster's policy, as read from the store's current version.
+//! The cluster's policy, as read from its current version among the definitions.
 
 pub(super) mod older_releases;
 
@@ -27,7 +27,7 @@ impl CurrentPolicy {
     }
 
     /// Reads the store's current version, and reports it if it has changed.
-    pub(super) fn follow(&mut self, definitions: &Definitions, outbox: &mut Outbox) {
+    pub(super) fn reload(&mut self, definitions: &Definitions, outbox: &mut Outbox) {
         let entry = definitions.current(&stored::key());
         let version = entry.map(|entry| entry.id());
         if version == self.version {
@@ -51,13 +51,13 @@ impl CurrentPolicy {
 
     /// The chunks of the current policy, if it needs a document. A new revision has most of them too.
     pub(super) fn chunks(&self) -> Vec<Vec<u8>> {
-        self.current.as_ref().map(|policy| older_releases::cut(&policy.text)).unwrap_or_default()
+        self.current.as_ref().map(|policy| older_releases::split_into_chunks(&policy.text)).unwrap_or_default()
     }
 
     /// Returns a member's status in the terms of this release.
-    pub(super) fn translate(&self, status: PolicyStatus) -> PolicyStatus {
+    pub(super) fn normalise_status(&self, status: PolicyStatus) -> PolicyStatus {
         match &self.current {
-            Some(policy) => older_releases::translate(status, policy),
+            Some(policy) => older_releases::normalise_status(status, policy),
             None => status,
         }
     }

@@ -23,7 +23,7 @@ use crate::identity::{IdentityKey, IdentityPublic};
 use crate::mark::mark_nonce;
 
 /// The most queries whose answers a member waits for.
-const MAX_PASSED_ON: usize = 64;
+const MAX_FORWARDED_QUERIES: usize = 64;
 /// The minimum interval between two reports of a copy.
 const REPORT_GAP: Duration = Duration::from_secs(20);
 
@@ -123,7 +123,7 @@ impl PresenceCheck {
                 self.presence.running_at = Some(address.unwrap_or(from).ip());
             }
             Ok(PresenceAnswer::Known { is_up, record }) => {
-                let epoch = record.and_then(|record| self.epoch_in(&record)).unwrap_or(0);
+                let epoch = record.and_then(|record| self.boot_epoch_in(&record)).unwrap_or(0);
                 self.presence.is_answered = true;
                 self.presence.is_believed_up |= is_up;
                 self.presence.newest_epoch = self.presence.newest_epoch.max(epoch);
@@ -133,7 +133,7 @@ impl PresenceCheck {
     }
 
     /// The boot epoch in a HOST record that this identity has signed.
-    fn epoch_in(&self, record: &Record) -> Option<u64> {
+    fn boot_epoch_in(&self, record: &Record) -> Option<u64> {
         self.identity.verify(&record.signed_bytes(&self.cluster), &record.signature).ok()?;
         let body = HostBody::decode(&record.body).ok().filter(|_| record.key.kind == RecordKind::HOST)?;
         Some(body.boot_epoch)
@@ -158,7 +158,7 @@ pub(super) struct PresenceResponder {
 
 impl PresenceResponder {
     /// Passes a running host's answer back to the requester. Returns whether the datagram is one.
-    pub(super) fn pass_back(
+    pub(super) fn forward_answer(
         &mut self,
         transport: &mut GossipTransport,
         from: SocketAddr,
@@ -195,7 +195,7 @@ impl PresenceResponder {
                 if let Some(endpoint) = peer.endpoint.filter(|_| is_up)
                     && let Ok(Envelope::Introduce { ephemeral, .. }) = Envelope::parse(&query.enclosed)
                 {
-                    if self.requesters.len() >= MAX_PASSED_ON {
+                    if self.requesters.len() >= MAX_FORWARDED_QUERIES {
                         self.requesters.clear();
                     }
                     self.requesters.insert((ephemeral, endpoint), from);

@@ -1,4 +1,6 @@
 //! This host's own records: their contents and versions, and what to do when one from an earlier run comes back.
+//!
+//! A *run* is the time from one start of gossip to the next. A take-over continues it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,7 +24,7 @@ use super::validation::is_valid_body;
 use super::view::GossipEvent;
 
 /// The minimum interval between two responses to one of our records coming back newer than our copy.
-const RECLAIM_GAP: Duration = Duration::from_secs(10);
+const OVERRULE_GAP: Duration = Duration::from_secs(10);
 
 /// Signs this host's records with ever higher versions.
 pub(super) struct RecordPublisher {
@@ -31,9 +33,9 @@ pub(super) struct RecordPublisher {
     box_key: [u8; 32],
     announced: Vec<RouteAnnouncement>,
     /// Records of ours that were signed in this run.
-    published_here: BTreeSet<RecordKey>,
+    published_in_this_run: BTreeSet<RecordKey>,
     /// When a record of ours that came back was last overruled.
-    reclaimed: BTreeMap<RecordKey, Instant>,
+    overruled_at: BTreeMap<RecordKey, Instant>,
     next_version: u64,
 }
 
@@ -54,8 +56,8 @@ impl RecordPublisher {
             own,
             box_key,
             announced: Vec::new(),
-            published_here: BTreeSet::new(),
-            reclaimed: BTreeMap::new(),
+            published_in_this_run: BTreeSet::new(),
+            overruled_at: BTreeMap::new(),
         }
     }
 
@@ -70,7 +72,7 @@ impl RecordPublisher {
 
     /// Stores a record that a predecessor has published in this run, unless a newer one is held.
     pub(super) fn adopt(&mut self, store: &mut RecordStore, record: Record) {
-        self.published_here.insert(record.key);
+        self.published_in_this_run.insert(record.key);
         store.merge(record);
     }
 
@@ -161,20 +163,20 @@ impl RecordPublisher {
     pub(super) fn publish(&mut self, store: &mut RecordStore, key: RecordKey, body: Vec<u8>) -> Option<u64> {
         #[cfg(test)]
         assert!(body.len() <= overlay_wire::gossip::record::MAX_BODY_BYTES);
-        if self.published_here.contains(&key) && store.get(&key).is_some_and(|held| held.body == body) {
+        if self.published_in_this_run.contains(&key) && store.get(&key).is_some_and(|held| held.body == body) {
             return None;
         }
         let held = store.get(&key).map_or(0, |held| held.version);
         let version = self.next_version.max(held.saturating_add(1));
         self.next_version = version.saturating_add(1);
         store.merge(self.local.sign(key, version, body));
-        self.published_here.insert(key);
+        self.published_in_this_run.insert(key);
         Some(version)
     }
 
     /// The records of this run that the store has dropped, because this host has too many.
     pub(super) fn displaced<'a>(&'a self, store: &'a RecordStore) -> impl Iterator<Item = RecordKey> + 'a {
-        self.published_here.iter().copied().filter(|key| store.get(key).is_none())
+        self.published_in_this_run.iter().copied().filter(|key| store.get(key).is_none())
     }
 
     /// Handles a record of ours that came from the network. One that we do not hold is from an earlier run, so our
@@ -210,11 +212,11 @@ impl RecordPublisher {
             return ReturnedRecordAction::Done;
         }
         // A clone would overrule us in turn, so do this at most once every ten seconds.
-        let recent = self.reclaimed.get(&key).is_some_and(|at| now.saturating_duration_since(*at) < RECLAIM_GAP);
-        if recent || self.reclaimed.len() > MAX_RECORDS_PER_OWNER {
+        let recent = self.overruled_at.get(&key).is_some_and(|at| now.saturating_duration_since(*at) < OVERRULE_GAP);
+        if recent || self.overruled_at.len() > MAX_RECORDS_PER_OWNER {
             return ReturnedRecordAction::Done;
         }
-        self.reclaimed.insert(key, now);
+        self.overruled_at.insert(key, now);
         if let Ok(body) = HostBody::decode(&record.body)
             && key.kind == RecordKind::HOST
             && body.boot_epoch >= self.local.boot_epoch
@@ -224,7 +226,7 @@ impl RecordPublisher {
         }
         let body = store.get(&key).map(|held| held.body.clone()).unwrap_or_default();
         self.next_version = self.next_version.max(record.version.saturating_add(1));
-        self.published_here.remove(&key);
+        self.published_in_this_run.remove(&key);
         ReturnedRecordAction::Overrule(body)
     }
 }

@@ -142,8 +142,8 @@ impl ReflexiveAddresses {
     }
 
     /// Draws conclusions from the reports of members that are present. If none of them has reported, nothing changes.
-    fn judge(&self, own: &[SocketAddr], is_there: impl Fn(HostId) -> bool) -> ExternalView {
-        if !self.reports.iter().any(|report| is_there(report.host)) {
+    fn evaluate_reports(&self, own: &[SocketAddr], is_present: impl Fn(HostId) -> bool) -> ExternalView {
+        if !self.reports.iter().any(|report| is_present(report.host)) {
             return self.outside.clone();
         }
         let mut outside = ExternalView::default();
@@ -151,7 +151,7 @@ impl ReflexiveAddresses {
             let is_foreign =
                 |report: &&AddressReport| report.address.is_ipv4() == ipv4 && !self.is_own(report.address, own);
             let (there, gone): (Vec<&AddressReport>, Vec<&AddressReport>) =
-                self.reports.iter().filter(is_foreign).partition(|report| is_there(report.host));
+                self.reports.iter().filter(is_foreign).partition(|report| is_present(report.host));
             // Members in our own network cannot overrule the only outside member, which may be back soon.
             let foreign = if there.is_empty() { gone } else { there };
             let mut votes: BTreeMap<SocketAddr, u32> = BTreeMap::new();
@@ -202,9 +202,9 @@ impl ReflexiveAddresses {
         }
         // A member without a direct path cannot correct its report.
         let answers = |state| matches!(state, MemberState::Up | MemberState::Suspect);
-        let is_there =
+        let is_present =
             |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state) && peer.indirect.in_use.is_none());
-        let outside = self.judge(own, is_there);
+        let outside = self.evaluate_reports(own, is_present);
         if outside == self.outside {
             return false;
         }
@@ -252,7 +252,7 @@ mod tests {
         for (host, address) in reports {
             reflexive.report(HostId([*host; 16]), address.parse().expect("an address"), &own, now);
         }
-        reflexive.judge(&own, |_| true)
+        reflexive.evaluate_reports(&own, |_| true)
     }
 
     fn endpoints(reports: &[(u8, &str)]) -> Vec<String> {
@@ -307,12 +307,12 @@ mod tests {
         for (host, address) in [(1, outside), (2, own[0])] {
             reflexive.report(HostId([host; 16]), address, &own, now);
         }
-        let judged = reflexive.judge(&own, |host| host == HostId([2; 16]));
+        let judged = reflexive.evaluate_reports(&own, |host| host == HostId([2; 16]));
         assert_eq!(judged, ExternalView { endpoints: vec![outside], behind_nat: true });
         // A report from a member that is present takes precedence.
         let other = "198.51.100.5:51821".parse().expect("an address");
         reflexive.report(HostId([3; 16]), other, &own, now);
-        assert_eq!(reflexive.judge(&own, |host| host != HostId([1; 16])).endpoints, [other]);
+        assert_eq!(reflexive.evaluate_reports(&own, |host| host != HostId([1; 16])).endpoints, [other]);
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! This host's part in relaying: whom it uses and serves, which relays it names, and which streams it needs.
+//!
+//! A *stream* is a WebSocket that carries datagrams where UDP is blocked, and a *listener* is a host that accepts streams. A host's
+//! *home relays* are those that it names in its REACH record, so that others can reach it through them.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -17,11 +20,11 @@ use super::reflexive::is_private;
 use super::view::MemberState;
 use crate::relay::{RelayHop, RelayNeighbour};
 
-/// A listener is called once it has lacked a direct path for this long.
-const CALL_AFTER: Duration = Duration::from_secs(1);
-/// The streams that a host keeps, and the most listeners that it calls to get them.
-const STREAMS: usize = 2;
-const MAX_CALLS: usize = 8;
+/// A listener is dialled once it has lacked a direct path for this long.
+const DIAL_AFTER: Duration = Duration::from_secs(1);
+/// The streams that a host keeps, and the most listeners that it dials to get them.
+const DESIRED_STREAMS: usize = 2;
+const MAX_DIALS: usize = 8;
 /// The most addresses of one listener.
 const MAX_ADDRESSES: usize = 4;
 
@@ -60,7 +63,7 @@ pub(super) struct RelayState {
     pub(super) indirect_count: u32,
     pub(super) streams: Vec<StreamTarget>,
     /// The ids of its tokens, if it is an issuer.
-    pub(super) tokens: Vec<[u8; 8]>,
+    pub(super) token_ids: Vec<[u8; 8]>,
 }
 
 impl Peer {
@@ -71,22 +74,22 @@ impl Peer {
             Some(IndirectPath::Relay(_)) => return None,
             None => (self.validated_source?, self.source),
         };
-        Some(RelayHop { to, source, tag: self.pair.as_ref()?.send_tag() })
+        Some(RelayHop { to, source, tag: self.channel.as_ref()?.send_tag() })
     }
 
     fn lacks_direct_path(&self, now: Instant) -> bool {
         self.indirect.in_use.is_some()
-            || self.state != MemberState::Up && now.saturating_duration_since(self.since) >= CALL_AFTER
+            || self.state != MemberState::Up && now.saturating_duration_since(self.since) >= DIAL_AFTER
     }
 }
 
 impl RelayState {
-    pub(super) fn has(&self, feature: u64) -> bool {
+    pub(super) fn has_feature(&self, feature: u64) -> bool {
         self.features & feature != 0
     }
 
-    pub(super) fn serves(&self) -> bool {
-        self.has(FEATURE_RELAYS) && (self.has_label || self.settings.label.is_none())
+    pub(super) fn is_relay(&self) -> bool {
+        self.has_feature(FEATURE_RELAYS) && (self.has_label || self.settings.label.is_none())
     }
 
     pub(super) fn is_labelled(&self, certificate: Option<&SignedCertificate>) -> bool {
@@ -96,7 +99,7 @@ impl RelayState {
 
     /// Whether a member may relay for this host.
     pub(super) fn may_use(&self, peer: &Peer) -> bool {
-        self.has(FEATURE_USES_RELAYS)
+        self.has_feature(FEATURE_USES_RELAYS)
             && peer.features & FEATURE_RELAYS != 0
             && self.is_labelled(peer.authority.certificate())
     }
@@ -133,26 +136,26 @@ impl RelayState {
             self.home_relays.sort_unstable();
         }
         let relays = if is_needed { self.home_relays.clone() } else { Vec::new() };
-        ReachBody { is_relayed, stream_port: self.settings.stream_port, relays, tokens: self.tokens.clone() }
+        ReachBody { is_relayed, stream_port: self.settings.stream_port, relays, tokens: self.token_ids.clone() }
     }
 
     /// The streams that are needed now. All hosts take listeners in the same order, so that two without UDP have a relay in common.
     pub(super) fn needed_streams(&self, peers: &GossipPeers, now: Instant) -> Vec<StreamTarget> {
         let (mut needed, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
-        if !self.has(FEATURE_INDIRECT_PATHS) {
+        if !self.has_feature(FEATURE_INDIRECT_PATHS) {
             return needed;
         }
         for at in listeners {
             let missing = || peers.values().filter(|peer| peer.lacks_direct_path(now));
             let there = missing().filter(|peer| peer.candidates().iter().any(|known| known.ip() == at.ip()));
-            let mut expected: Vec<HostId> = there.take(MAX_CALLS).map(|peer| peer.host).collect();
+            let mut expected: Vec<HostId> = there.take(MAX_DIALS).map(|peer| peer.host).collect();
             if expected.is_empty() {
-                expected.extend(missing().take(MAX_CALLS).map(|peer| peer.host));
+                expected.extend(missing().take(MAX_DIALS).map(|peer| peer.host));
             }
             needed.extend((!expected.is_empty()).then(|| StreamTarget { host: None, addresses: vec![*at], expected }));
         }
         let published = peers.values().filter(|peer| peer.reach.stream_port != 0 && peer.lacks_direct_path(now));
-        for peer in published.take(MAX_CALLS) {
+        for peer in published.take(MAX_DIALS) {
             let at_port = |at: SocketAddr| SocketAddr::new(at.ip(), peer.reach.stream_port);
             let mut addresses: Vec<SocketAddr> = peer.candidates().into_iter().map(at_port).collect();
             addresses.sort_unstable_by_key(|at| (is_private(at.ip()), *at));
@@ -165,7 +168,7 @@ impl RelayState {
                 needed.push(StreamTarget { host: Some(peer.host), addresses, expected: vec![peer.host] });
             }
             working += usize::from(peer.state == MemberState::Up && peer.hop().is_some());
-            if working == STREAMS {
+            if working == DESIRED_STREAMS {
                 break;
             }
         }

@@ -24,10 +24,10 @@ pub(super) struct CertificateRenewal {
     nonce: Option<u64>,
     next: Option<Instant>,
     pause: Duration,
-    last: Option<HostId>,
+    last_issuer: Option<HostId>,
     /// A certificate that is not yet valid by this host's clock. It is used once it is, unless a better one arrives
     /// first.
-    early: Option<SignedCertificate>,
+    not_yet_valid: Option<SignedCertificate>,
 }
 
 impl CertificateRenewal {
@@ -45,8 +45,10 @@ impl CertificateRenewal {
         now: Instant,
     ) -> Option<SignedCertificate> {
         let (held, unix) = (trust.certificate()?.clone(), trust.unix_now(now)?);
-        if let Some(early) = self.early.take_if(|early| early.certificate.not_before <= unix) {
-            return Some(early);
+        if let Some(not_yet_valid) =
+            self.not_yet_valid.take_if(|not_yet_valid| not_yet_valid.certificate.not_before <= unix)
+        {
+            return Some(not_yet_valid);
         }
         // Members that return with expired certificates may doubt their clocks until they see a fresh certificate of an issuer.
         let is_awaited =
@@ -70,17 +72,17 @@ impl CertificateRenewal {
             .map(|peer| peer.host)
             .collect();
         // An issuer asks itself first, and asks others if it lacks the newest key.
-        if issuer_role.is_issuer() && (issuers.is_empty() || self.last != Some(transport.host())) {
+        if issuer_role.is_issuer() && (issuers.is_empty() || self.last_issuer != Some(transport.host())) {
             issuers = vec![transport.host()];
         }
         let first = *issuers.first()?;
-        let last = self.last;
-        let issuer = issuers.into_iter().find(|host| Some(*host) > last).unwrap_or(first);
+        let last_issuer = self.last_issuer;
+        let issuer = issuers.into_iter().find(|host| Some(*host) > last_issuer).unwrap_or(first);
         let nonce = transport.rng.next_u64();
         self.pause = (self.pause * 2).clamp(REQUEST_PAUSE.0, REQUEST_PAUSE.1);
         self.next = Some(now + self.pause);
         self.nonce = Some(nonce);
-        self.last = Some(issuer);
+        self.last_issuer = Some(issuer);
         if issuer == transport.host() {
             transport.outbox.emit(GossipEvent::CertificateRequested {
                 host: transport.host(),
@@ -127,8 +129,8 @@ impl CertificateRenewal {
             return Some(certificate);
         }
         // If the issuer's clock is ahead, publishing this now would suspend this host's rights everywhere.
-        let early = self.early.take().into_iter().chain([certificate]);
-        self.early = early.min_by_key(|early| early.certificate.not_before);
+        let not_yet_valid = self.not_yet_valid.take().into_iter().chain([certificate]);
+        self.not_yet_valid = not_yet_valid.min_by_key(|not_yet_valid| not_yet_valid.certificate.not_before);
         None
     }
 }

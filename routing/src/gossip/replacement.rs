@@ -1,9 +1,9 @@
 //! Replaces this host's box key without losing a packet. GRE keys and relays' tags derive from it, so workers must accept new ones
-//! before any sender uses them.
+//! before any sender uses them. The box key is the X25519 key from which the keys of this host's gossip channels derive.
 //!
-//! 1. This host accepts the next key for [`SETTLE`], and then publishes it in its HOST record.
+//! 1. This host accepts the next key for [`SETTLE_TIME`], and then publishes it in its HOST record.
 //! 2. A member seals with the new key as soon as it has the record, and accepts the former one during an overlap.
-//! 3. This host changes over [`SETTLE`] after the member has, and wipes the former secret when the overlap ends.
+//! 3. This host changes over [`SETTLE_TIME`] after the member has, and wipes the former secret when the overlap ends.
 //!
 //! An older release takes the record for a restart. It drops the former keys at once, refuses plain packets until it has probed this
 //! host, and forgets its subscriptions. So this host sends it no plain packets meanwhile, changes over at once, and subscribes again.
@@ -26,7 +26,7 @@ use super::transport::GossipTransport;
 use super::view::GossipEvent;
 
 /// The time that a host gets to apply new keys for its workers. Large clusters rebuild their tables in batches.
-pub(super) const SETTLE: Duration = Duration::from_secs(3);
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Peer {
     /// Whether it takes a new box key for a restart.
@@ -36,7 +36,7 @@ impl Peer {
 
     /// Whether it has just replaced its own box key.
     fn is_in_overlap(&self) -> bool {
-        self.pair.as_ref().and_then(PairChannel::their_former_box).is_some()
+        self.channel.as_ref().and_then(PairChannel::their_former_box_key).is_some()
     }
 }
 
@@ -46,13 +46,13 @@ pub(super) fn pauses_plain(transport: &GossipTransport, peer: &Peer) -> bool {
 }
 
 /// The plain status that a member can be relied on to have heard.
-pub(super) fn plain_heard(transport: &GossipTransport, peer: &Peer) -> PlainStatus {
-    if pauses_plain(transport, peer) { PlainStatus::Unknown } else { peer.plain_heard }
+pub(super) fn acked_plain_status(transport: &GossipTransport, peer: &Peer) -> PlainStatus {
+    if pauses_plain(transport, peer) { PlainStatus::Unknown } else { peer.acked_plain_status }
 }
 
 /// Makes the next key and accepts it, if the current one is due and the moment is good.
 pub(super) fn prepare_if_due(transport: &mut GossipTransport, now: Instant) {
-    let is_due = transport.relaying.has(FEATURE_KEY_REPLACEMENT) && transport.box_keys.is_due(now);
+    let is_due = transport.relaying.has_feature(FEATURE_KEY_REPLACEMENT) && transport.box_keys.is_due(now);
     if !is_due || (would_lose_packets(transport) && !transport.box_keys.is_overdue(now)) {
         return;
     }
@@ -64,9 +64,9 @@ pub(super) fn prepare_if_due(transport: &mut GossipTransport, now: Instant) {
     let next = BoxKey::new(StaticSecret::random_from_rng(&mut transport.rng));
 
     for host in members_with(transport, |_| true) {
-        transport.change_pair(host, |pair, local, _| pair.set_next(local, Some(&next), host));
+        transport.update_channel(host, |pair, local, _| pair.set_next(local, Some(&next), host));
     }
-    transport.box_keys.stage = ReplacementStage::Preparing { next, until: now + SETTLE };
+    transport.box_keys.stage = ReplacementStage::Preparing { next, until: now + SETTLE_TIME };
     transport.outbox.emit(GossipEvent::ChannelsChanged);
 }
 
@@ -77,7 +77,7 @@ fn would_lose_packets(transport: &GossipTransport) -> bool {
     let is_relayed =
         |peer: &Peer| peer.reach.is_relayed || matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
     let is_older = |peer: &Peer| peer.sees_new_key_as_restart() && peer.features & FEATURE_INDIRECT_PATHS != 0;
-    let is_plain = |peer: &Peer| matches!(peer.plain_theirs, PlainStatus::Gre | PlainStatus::Ipip);
+    let is_plain = |peer: &Peer| matches!(peer.their_plain_status, PlainStatus::Gre | PlainStatus::Ipip);
     (reachable().any(is_relayed) && reachable().any(is_older))
         || reachable().any(|peer| is_plain(peer) && peer.is_in_overlap())
 }
@@ -96,22 +96,22 @@ pub(super) fn announce(transport: &mut GossipTransport, record: &Record, now: In
 }
 
 /// Seals with the new key for a member from now on, and accepts the former one until `until`.
-pub(super) fn switch(transport: &mut GossipTransport, host: HostId, until: Instant) {
+pub(super) fn switch_to_new_key(transport: &mut GossipTransport, host: HostId, until: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    if peer.pair.as_ref().and_then(PairChannel::confirmed).is_none() {
+    if peer.channel.as_ref().and_then(PairChannel::confirmed).is_none() {
         // It may not know the new GRE key, so plain packets wait until it has answered a probe.
-        peer.plain_heard = PlainStatus::Unknown;
+        peer.acked_plain_status = PlainStatus::Unknown;
     } else if peer.sees_new_key_as_restart() {
         // It could not read the probe that is under way.
         peer.probe = None;
     }
-    transport.change_pair(host, |pair, _, _| pair.switch_to_next(until));
+    transport.update_channel(host, |pair, _, _| pair.switch_to_next(until));
 }
 
 /// Gives up a key that was not published, or wipes the former one.
-pub(super) fn end(transport: &mut GossipTransport, now: Instant) {
+pub(super) fn end_replacement(transport: &mut GossipTransport, now: Instant) {
     for host in members_with(transport, PairChannel::has_next) {
-        transport.change_pair(host, |pair, local, _| pair.set_next(local, None, host));
+        transport.update_channel(host, |pair, local, _| pair.set_next(local, None, host));
     }
     transport.box_keys.stage = ReplacementStage::Steady;
     remove_expired_keys(transport, now);
@@ -124,11 +124,16 @@ pub(super) fn remove_expired_keys(transport: &mut GossipTransport, now: Instant)
         transport.outbox.emit(GossipEvent::ChannelsChanged);
     }
     for host in hosts {
-        transport.change_pair(host, |pair, _, _| pair.remove_expired_keys(now));
+        transport.update_channel(host, |pair, _, _| pair.remove_expired_keys(now));
     }
 }
 
 /// The members whose channel meets a condition.
 pub(super) fn members_with(transport: &GossipTransport, condition: impl Fn(&PairChannel) -> bool) -> Vec<HostId> {
-    transport.peers.values().filter(|peer| peer.pair.as_ref().is_some_and(&condition)).map(|peer| peer.host).collect()
+    transport
+        .peers
+        .values()
+        .filter(|peer| peer.channel.as_ref().is_some_and(&condition))
+        .map(|peer| peer.host)
+        .collect()
 }

@@ -74,13 +74,13 @@ pub(super) struct DefinitionReplicator {
     pub(super) puller: PullScheduler,
     pub(super) trials: TrialClock,
     server: PullServer,
-    greetings: Bucket,
+    greeting_budget: Bucket,
     started: Instant,
     /// The next look at the number of removals.
     pub(super) compact_at: Instant,
     pub(super) mirror: MirrorScope,
     /// The generation that the last event reported.
-    announced: u64,
+    reported_generation: u64,
 }
 
 impl DefinitionReplicator {
@@ -94,11 +94,11 @@ impl DefinitionReplicator {
             puller: PullScheduler::new(local),
             trials: TrialClock::default(),
             server: PullServer::new(now),
-            greetings: Bucket::full(GREETING_RATE, now),
+            greeting_budget: Bucket::full(GREETING_RATE, now),
             started: now,
             compact_at: now + COMPACTION_INTERVAL,
             mirror: MirrorScope::Nothing,
-            announced: 0,
+            reported_generation: 0,
         }
     }
 
@@ -141,8 +141,8 @@ impl DefinitionReplicator {
     /// Does all that is due. Returns whether the definitions have changed since the last call.
     pub(super) fn advance(&mut self, transport: &mut GossipTransport, now: Instant) -> bool {
         if self.lock.is_due(now) {
-            let arbiter = self.arbiter(transport, now);
-            self.lock.renew(transport, arbiter, now);
+            let lock_arbiter = self.lock_arbiter(transport, now);
+            self.lock.renew(transport, lock_arbiter, now);
         }
         if self.lock.poll_granted(now) {
             self.consult_members(transport);
@@ -159,10 +159,10 @@ impl DefinitionReplicator {
         self.acks.send_due(transport);
         self.deliveries.advance(transport, &self.replica, now);
 
-        if self.announced == self.replica.generation() {
+        if self.reported_generation == self.replica.generation() {
             return false;
         }
-        self.announced = self.replica.generation();
+        self.reported_generation = self.replica.generation();
         self.offer_to_some(transport, FAN_OUT, OfferReply::None);
         true
     }
@@ -185,20 +185,20 @@ impl DefinitionReplicator {
 
         if self.trials.estimates().next().is_some() {
             for host in random_members(transport, FAN_OUT) {
-                self.ask_about_estimates(transport, host);
+                self.request_trial_times(transport, host);
             }
         }
     }
 
     /// Compares with a member that has come up.
     pub(super) fn greet(&mut self, transport: &mut GossipTransport, host: HostId, now: Instant) {
-        if transport.peers.get(&host).is_some_and(takes_part) && self.greetings.take(GREETING_RATE, 1, now) {
+        if transport.peers.get(&host).is_some_and(is_replicating) && self.greeting_budget.take(GREETING_RATE, 1, now) {
             offer(transport, &self.replica, host, OfferReply::Offer);
-            self.ask_about_estimates(transport, host);
+            self.request_trial_times(transport, host);
         }
     }
 
-    fn ask_about_estimates(&self, transport: &mut GossipTransport, host: HostId) {
+    fn request_trial_times(&self, transport: &mut GossipTransport, host: HostId) {
         let requests: Vec<SyncRequest> = self.trials.estimates().take(MAX_REQUESTS).map(SyncRequest::Trial).collect();
         if !requests.is_empty() && transport.peers.get(&host).is_some_and(supports_trial_timers) {
             send(transport, host, DefinitionMessage::Requests(0, requests));
@@ -210,8 +210,8 @@ impl DefinitionReplicator {
             let &(SyncRequest::Trial(id), SyncResponse::TimeLeft(Some(left_ms))) = response else { continue };
             let left = Duration::from_millis(left_ms.into());
 
-            self.trials.correct(id, left, now);
-            if self.puller.note_timed(id) {
+            self.trials.correct_estimate(id, left, now);
+            if self.puller.note_trial_time_known(id) {
                 self.trials.handle_announcement(id, left, now);
             }
         }
@@ -224,11 +224,11 @@ impl DefinitionReplicator {
 
     /// Returns the reachable members that may change definitions, by id.
     pub(super) fn other_authors(&self, transport: &GossipTransport) -> impl Iterator<Item = HostId> {
-        self.replica.signers().0.keys().copied().filter(|host| transport.peers.get(host).is_some_and(takes_part))
+        self.replica.signers().0.keys().copied().filter(|host| transport.peers.get(host).is_some_and(is_replicating))
     }
 
     /// Returns the host that grants the write lock, or `None` while it is too early to tell.
-    fn arbiter(&self, transport: &GossipTransport, now: Instant) -> Option<HostId> {
+    fn lock_arbiter(&self, transport: &GossipTransport, now: Instant) -> Option<HostId> {
         let is_starting = now < self.started + FIRST_CONTACT_TIME;
         if is_starting && transport.peers.values().any(|peer| peer.state == MemberState::New) {
             return None;
@@ -254,12 +254,12 @@ impl DefinitionReplicator {
 }
 
 /// Whether a member is known to run a release without the store.
-pub(super) fn is_older(peer: &Peer) -> bool {
-    peer.pair.is_some() && peer.features & FEATURE_DEFINITIONS == 0
+pub(super) fn runs_older_release(peer: &Peer) -> bool {
+    peer.channel.is_some() && peer.features & FEATURE_DEFINITIONS == 0
 }
 
 /// Whether a member has the store and is reachable.
-fn takes_part(peer: &Peer) -> bool {
+fn is_replicating(peer: &Peer) -> bool {
     peer.features & FEATURE_DEFINITIONS != 0 && peer.state.is_reachable()
 }
 
@@ -271,7 +271,7 @@ fn supports_trial_timers(peer: &Peer) -> bool {
 fn random_members(transport: &mut GossipTransport, count: usize) -> Vec<HostId> {
     // Draw more than needed, because some may run an older release.
     let sample = transport.random_reachable(4 * count, transport.host());
-    sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
+    sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(is_replicating)).take(count).collect()
 }
 
 fn offer(transport: &mut GossipTransport, replica: &DefinitionReplica, host: HostId, reply: OfferReply) {

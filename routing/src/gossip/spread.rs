@@ -1,4 +1,7 @@
 //! Dissemination: pushing new records, and the digest exchange that finds what a push missed.
+//!
+//! A *digest* summarises the store by buckets of keys. For a bucket that differs, hosts compare version lists, and then request records
+//! with a *want*.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -42,9 +45,9 @@ pub(super) struct RecordSpreader {
     pushes: BTreeMap<RecordKey, u32>,
     next_push: Option<Instant>,
     /// Limits the digests sent to members that come up.
-    greetings: Bucket,
+    greeting_budget: Bucket,
     /// Limits the digests that are answered.
-    exchanges: Bucket,
+    exchange_budget: Bucket,
 }
 
 /// A member's versions of the keys in one range of a bucket.
@@ -60,8 +63,8 @@ impl RecordSpreader {
         Self {
             pushes: BTreeMap::new(),
             next_push: None,
-            greetings: Bucket::full(GREETING_RATE, now),
-            exchanges: Bucket::full(EXCHANGE_RATE, now),
+            greeting_budget: Bucket::full(GREETING_RATE, now),
+            exchange_budget: Bucket::full(EXCHANGE_RATE, now),
         }
     }
 
@@ -91,7 +94,7 @@ impl RecordSpreader {
     }
 
     /// Drops the pushes of other hosts' records.
-    pub(super) fn keep_own(&mut self, own: HostId) {
+    pub(super) fn retain_own_pushes(&mut self, own: HostId) {
         self.pushes.retain(|key, _| key.owner == own);
     }
 
@@ -110,13 +113,13 @@ impl RecordSpreader {
         }
         // Urgent records first, then the newest: in a burst, those pushed least often wait the least.
         let mut queued: Vec<(u32, RecordKey)> = self.pushes.iter().map(|(key, left)| (*left, *key)).collect();
-        queued.sort_by_key(|(left, key)| (urgency(*key), Reverse(*left), *key));
+        queued.sort_by_key(|(left, key)| (send_priority(*key), Reverse(*left), *key));
         // Owners take turns: one that publishes all the time would otherwise always have the newest.
         let mut positions: BTreeMap<HostId, usize> = BTreeMap::new();
         queued.sort_by_cached_key(|(_, key)| {
             let position = positions.entry(key.owner).or_default();
             *position += 1;
-            (urgency(*key), *position)
+            (send_priority(*key), *position)
         });
         queued.truncate(MAX_PUSH_RECORDS);
         let queued: Vec<Record> = queued.iter().filter_map(|(_, key)| store.get(key)).cloned().collect();
@@ -155,7 +158,7 @@ impl RecordSpreader {
 
     /// Sends the digest to a member that came up, if the rate limit allows.
     pub(super) fn greet(&mut self, transport: &mut GossipTransport, store: &RecordStore, host: HostId, now: Instant) {
-        if self.greetings.take(GREETING_RATE, 1, now) {
+        if self.greeting_budget.take(GREETING_RATE, 1, now) {
             send_digest(transport, store, host);
         }
     }
@@ -171,7 +174,7 @@ impl RecordSpreader {
     ) {
         let ours = *store.digest();
         let Some(peer) = transport.peers.get_mut(&host) else { return };
-        if !peer.digests.take(DIGEST_RATE, 1, now) || !self.exchanges.take(EXCHANGE_RATE, 1, now) {
+        if !peer.digest_budget.take(DIGEST_RATE, 1, now) || !self.exchange_budget.take(EXCHANGE_RATE, 1, now) {
             return;
         }
         let start = transport.rng.next_u64() as usize % DIGEST_BUCKETS;
@@ -237,10 +240,11 @@ pub(super) fn handle_versions(
     let offered: Vec<RecordKey> = offered.map(|entry| entry.key).collect();
     // The newest version of a key's statement may hide an earlier one, which the member needs to trust or retire a successor.
     let is_statement = |entry: &&VersionEntry| entry.key.kind == RecordKind::AUTHORITY && entry.key.shard == KEYS_SHARD;
-    if peer.is_proven() && ours.iter().filter(is_statement).any(|entry| find(theirs, &entry.key) != Some(stamp(entry)))
+    if peer.is_path_validated()
+        && ours.iter().filter(is_statement).any(|entry| find(theirs, &entry.key) != Some(stamp(entry)))
     {
         let mut statements: Vec<Record> = trust.statements().cloned().collect();
-        statements.retain(|record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now));
+        statements.retain(|record| peer.answer_budget.take(ANSWER_RATE, record.encoded_len() as u64, now));
         record_messages(statements).iter().for_each(|message| transport.send(host, message));
     }
     if !offered.is_empty() {
@@ -261,7 +265,7 @@ pub(super) fn handle_want(
     now: Instant,
 ) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    if !peer.is_proven() {
+    if !peer.is_path_validated() {
         let is_first = peer.requested.is_empty();
         peer.requested.extend_from_slice(keys);
         peer.requested.truncate(MAX_WAITING_WANTS);
@@ -272,9 +276,9 @@ pub(super) fn handle_want(
         return;
     }
     let mut records: Vec<Record> = keys.iter().filter_map(|key| store.get(key)).cloned().collect();
-    records.sort_by_key(|record| urgency(record.key));
+    records.sort_by_key(|record| send_priority(record.key));
     // One request datagram can ask for fifty records. Any that exceed the budget show up as missing in the next digest.
-    let is_paid = |record: &Record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now);
+    let is_paid = |record: &Record| peer.answer_budget.take(ANSWER_RATE, record.encoded_len() as u64, now);
     let paid = records.iter().map(is_paid).take_while(|is_paid| *is_paid).count();
     transport.outbox.counters.rate_limited += u64::from(paid < records.len());
     records.truncate(paid);
@@ -283,13 +287,13 @@ pub(super) fn handle_want(
 
 /// Sends the records that a member requested before its address was validated.
 pub(super) fn answer_wants(transport: &mut GossipTransport, store: &RecordStore, host: HostId, now: Instant) {
-    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
+    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_path_validated()) else { return };
     let requested = std::mem::take(&mut peer.requested);
     handle_want(transport, store, host, &requested, now);
 }
 
 /// The sending priority: records that remove members, then records that add them, then everything else.
-pub(super) fn urgency(key: RecordKey) -> u8 {
+pub(super) fn send_priority(key: RecordKey) -> u8 {
     match key.kind {
         RecordKind::AUTHORITY => 0,
         RecordKind::CERTIFICATE => 1,

@@ -293,11 +293,11 @@ impl SubscriptionTopic for LabelsByAddress {
 /// at its current address, or a forged source address could direct the bytes at a third party.
 pub(super) fn may_send(transport: &mut GossipTransport, member: HostId, bytes: usize, now: Instant) -> bool {
     let Some(peer) = transport.peers.get_mut(&member) else { return false };
-    if !peer.is_proven() {
+    if !peer.is_path_validated() {
         transport.prompt_probe(member, now);
         return false;
     }
-    let has_budget = peer.answers.take(ANSWER_RATE, bytes as u64, now);
+    let has_budget = peer.answer_budget.take(ANSWER_RATE, bytes as u64, now);
     transport.outbox.counters.rate_limited += u64::from(!has_budget);
     has_budget
 }

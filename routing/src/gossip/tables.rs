@@ -1,6 +1,8 @@
 //! The tables derived from records and configuration: routes, networks and labels.
 //!
 //! They are rebuilt together when they are stale. In a burst of changes one rebuild serves many of them.
+//!
+//! A *gateway* here is a member that announces a network behind it, and a *grant* is its permission to announce that prefix.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,14 +38,14 @@ pub(super) struct DerivedTables {
     lapsed_grants: LapsedGrants,
     rib: Arc<Rib>,
     /// The members that announce networks and do not answer.
-    silent: BTreeSet<HostId>,
+    silent_gateways: BTreeSet<HostId>,
     pub(super) networks: NetworkTable,
     pub(super) labels: LabelTable,
     is_stale: bool,
     /// Stale tables wait until this time, unless the driver itself made the change.
     next_rebuild: Instant,
     /// Limits the rebuilds without a pause in a small cluster.
-    rebuilds: Bucket,
+    rebuild_budget: Bucket,
 }
 
 impl DerivedTables {
@@ -52,12 +54,12 @@ impl DerivedTables {
             foreign,
             lapsed_grants: LapsedGrants::default(),
             rib: Arc::default(),
-            silent: BTreeSet::new(),
+            silent_gateways: BTreeSet::new(),
             networks: NetworkTable::default(),
             labels: LabelTable::default(),
             is_stale: true,
             next_rebuild: now,
-            rebuilds: Bucket::full(REBUILD_RATE, now),
+            rebuild_budget: Bucket::full(REBUILD_RATE, now),
         }
     }
 
@@ -80,7 +82,7 @@ impl DerivedTables {
     }
 
     /// Marks the tables as stale if the set of lapsed grants has changed: those whose trial was not confirmed in time.
-    pub(super) fn follow_grants(&mut self, definitions: &Definitions) {
+    pub(super) fn update_lapsed_grants(&mut self, definitions: &Definitions) {
         let lapsed = LapsedGrants::new(definitions);
         self.is_stale |= lapsed != self.lapsed_grants;
         self.lapsed_grants = lapsed;
@@ -92,23 +94,23 @@ impl DerivedTables {
 
     /// Marks the tables as stale if they depend on records of this kind.
     pub(super) fn record_changed(&mut self, kind: RecordKind) {
-        self.is_stale |= concerns_routes(kind);
+        self.is_stale |= affects_tables(kind);
     }
 
     /// Marks the tables as stale if a gateway of a network has fallen silent or come back.
-    pub(super) fn follow_gateways(&mut self, peers: &GossipPeers, now: Instant) {
+    pub(super) fn update_silent_gateways(&mut self, peers: &GossipPeers, now: Instant) {
         let networks =
             self.rib.claims().iter().filter(|claim| matches!(claim.source, ClaimSource::RoutesRecord { .. }));
         let gateways = networks
             .filter_map(|claim| if let PrefixOwner::Member(host) = claim.owner { peers.get(&host) } else { None });
-        let silent = gateways.filter(|peer| match peer.state {
+        let silent_gateways = gateways.filter(|peer| match peer.state {
             MemberState::Up | MemberState::Suspect => false,
             MemberState::Degraded => true,
             MemberState::Down if peer.down_reason != Some(DownReason::Left) => true,
             MemberState::Down | MemberState::New => now.saturating_duration_since(peer.since) >= RESTART_TIME,
         });
-        let silent = silent.map(|peer| peer.host).collect();
-        self.is_stale |= std::mem::replace(&mut self.silent, silent) != self.silent;
+        let silent_gateways = silent_gateways.map(|peer| peer.host).collect();
+        self.is_stale |= std::mem::replace(&mut self.silent_gateways, silent_gateways) != self.silent_gateways;
     }
 
     /// Ends the pause before the next rebuild.
@@ -122,7 +124,7 @@ impl DerivedTables {
             return false;
         }
         let members = peer_count as u32;
-        let at_once = members < SMALL_CLUSTER && self.rebuilds.take(REBUILD_RATE, 1, now);
+        let at_once = members < SMALL_CLUSTER && self.rebuild_budget.take(REBUILD_RATE, 1, now);
         let gap = if at_once { Duration::ZERO } else { REBUILD_GAP_PER_MEMBER * members.max(SMALL_CLUSTER) };
         self.next_rebuild = now + gap;
         true
@@ -135,14 +137,14 @@ impl DerivedTables {
         }
         let mut input = self.rib_input(sources);
         if !self.lapsed_grants.is_empty() {
-            self.take_back_grants(&mut input, sources.host);
+            self.revert_lapsed_grants(&mut input, sources.host);
         }
 
         let rib = Rib::build(&input);
         self.networks.rebuild(sources, &rib, outbox);
-        let has_moved = rib.claims() != self.rib.claims();
-        self.labels.rebuild(sources, &rib, has_moved, outbox);
-        if has_moved {
+        let claims_changed = rib.claims() != self.rib.claims();
+        self.labels.rebuild(sources, &rib, claims_changed, outbox);
+        if claims_changed {
             for refused in rib.refused_since(&self.rib).into_iter().flatten() {
                 outbox.emit(GossipEvent::RouteRefused(Box::new(refused)));
             }
@@ -152,16 +154,16 @@ impl DerivedTables {
         true
     }
 
-    fn take_back_grants(&self, input: &mut RibInput, own: HostId) {
+    fn revert_lapsed_grants(&self, input: &mut RibInput, own: HostId) {
         let claims = input.members.iter().flat_map(|member| &member.claims);
         let of_hosts = claims.filter(|(_, source)| matches!(source, ClaimSource::HostRecord { .. }));
         let subnets: Vec<_> = of_hosts.map(|(route, _)| route.prefix).chain(input.local.prefixes.clone()).collect();
 
         for member in input.members.iter_mut().filter(|member| member.authority != ClaimAuthority::Static) {
-            self.lapsed_grants.correct(member.host, &mut member.allow, &subnets);
+            self.lapsed_grants.revert(member.host, &mut member.allow, &subnets);
         }
         if let Some(grants) = &mut input.own_grants {
-            self.lapsed_grants.correct(own, grants, &subnets);
+            self.lapsed_grants.revert(own, grants, &subnets);
         }
     }
 
@@ -189,7 +191,7 @@ impl DerivedTables {
                     _ => {}
                 }
             }
-            if peer.is_cut_off {
+            if peer.is_expired_and_cut_off {
                 claims.clear();
             }
             MemberClaims {
@@ -209,13 +211,14 @@ impl DerivedTables {
             foreign: self.foreign.clone(),
             members: members.collect(),
             own_grants: trust.certificate().map(|own| own.certificate.grants.clone()),
-            silent: self.silent.clone(),
+            silent: self.silent_gateways.clone(),
         }
     }
 }
 
-/// Whether a record of this kind can affect routes, networks or labels.
-fn concerns_routes(kind: RecordKind) -> bool {
+/// Whether a record of this kind can affect routes, networks or labels. IDENTITIES records hold containers' labels, and
+/// MORE_LABELS records the labels that do not fit into those.
+fn affects_tables(kind: RecordKind) -> bool {
     matches!(
         kind,
         RecordKind::HOST

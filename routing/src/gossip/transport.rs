@@ -1,4 +1,4 @@
-//! The members and the sealed channels to them: sealing, opening, and the addresses that datagrams use.
+//! The members and the sealed channels to them: sealing (encrypting), opening (decrypting), and the addresses that datagrams use.
 //!
 //! Every part of gossip that sends borrows the transport, which knows nothing about the store, routes or authorities.
 
@@ -34,7 +34,7 @@ use crate::relay::{self, RelayHop};
 use crate::transmit::Transmit;
 
 /// The minimum interval between unscheduled probes to one member.
-const PROMPT_GAP: Duration = Duration::from_millis(200);
+const PROMPT_PROBE_GAP: Duration = Duration::from_millis(200);
 
 /// Carries messages to and from members.
 pub(super) struct GossipTransport {
@@ -49,7 +49,7 @@ pub(super) struct GossipTransport {
     /// Receive tags of all pairs.
     tags: BTreeMap<[u8; 8], HostId>,
     /// The highest sequence of channels that ended: later ones continue above it.
-    ended_at: u64,
+    highest_ended_sequence: u64,
     /// The replay state of removed members.
     ended: BTreeMap<HostId, EndedChannel>,
     /// All known member addresses as of the last change to routes or members.
@@ -71,7 +71,7 @@ impl GossipTransport {
             wireguard_keys: WireguardKeys::default(),
             local,
             tags: BTreeMap::new(),
-            ended_at: 0,
+            highest_ended_sequence: 0,
             ended: BTreeMap::new(),
             endpoints: BTreeSet::new(),
             moved: BTreeMap::new(),
@@ -87,14 +87,14 @@ impl GossipTransport {
     pub(super) fn highest_sequence(&self) -> u64 {
         self.peers
             .values()
-            .filter_map(|peer| peer.pair.as_ref())
+            .filter_map(|peer| peer.channel.as_ref())
             .map(PairChannel::sequence)
-            .fold(self.ended_at, u64::max)
+            .fold(self.highest_ended_sequence, u64::max)
     }
 
     /// Makes new channels count from above this sequence number.
     pub(super) fn continue_from(&mut self, sequence: u64) {
-        self.ended_at = sequence;
+        self.highest_ended_sequence = sequence;
     }
 
     /// Notes the local address at which the current datagram arrived; answers leave from there.
@@ -116,13 +116,13 @@ impl GossipTransport {
         let peer = self.peers.get_mut(&host)?;
         // An eavesdropper can send copies with the member's tag. They must not drain the member's budget, so only genuine
         // datagrams are charged to it, and a second budget bounds the work on the rest.
-        if !peer.rejected.has(REJECTED_RATE, 1, now) {
+        if !peer.rejected_budget.has(REJECTED_RATE, 1, now) {
             self.outbox.counters.rate_limited += 1;
             return None;
         }
-        let pair = peer.pair.as_mut()?;
+        let pair = peer.channel.as_mut()?;
         let opened = pair.open(tag, sealed, now);
-        let is_taken = opened.is_ok() && peer.bucket.take(MEMBER_RATE, sealed.len() as u64, now);
+        let is_taken = opened.is_ok() && peer.receive_budget.take(MEMBER_RATE, sealed.len() as u64, now);
         *match &opened {
             Ok(_) if is_taken => &mut self.outbox.counters.received,
             Ok(_) => &mut self.outbox.counters.rate_limited,
@@ -130,7 +130,7 @@ impl GossipTransport {
             Err(UnsealError::Replayed) => &mut self.outbox.counters.replayed,
         } += 1;
         let Some(mut opened) = opened.ok().filter(|_| is_taken) else {
-            peer.rejected.take(REJECTED_RATE, 1, now);
+            peer.rejected_budget.take(REJECTED_RATE, 1, now);
             return None;
         };
         if let Some((proof, message)) = key_proof::split(&opened.message) {
@@ -183,7 +183,7 @@ impl GossipTransport {
 
     fn seal(&mut self, host: HostId, message: &GossipMessage) -> Option<Vec<u8>> {
         let peer = self.peers.get_mut(&host)?;
-        let reduced = if peer.is_cut_off { Some(needed_to_renew(message)?) } else { None };
+        let reduced = if peer.is_expired_and_cut_off { Some(needed_to_renew(message)?) } else { None };
         let message = reduced.as_ref().unwrap_or(message);
 
         let mut bytes = Vec::new();
@@ -194,7 +194,7 @@ impl GossipTransport {
             key_proof::encode(&proof, &mut bytes);
         }
         message.encode(&mut bytes);
-        peer.pair.as_mut()?.seal(&bytes, self.local.boot_epoch, &mut self.rng)
+        peer.channel.as_mut()?.seal(&bytes, self.local.boot_epoch, &mut self.rng)
     }
 
     /// The path to a member that may relay for this host.
@@ -215,14 +215,15 @@ impl GossipTransport {
 
     /// Sends another pair's sealed datagram on, or counts it.
     pub(super) fn relay(&mut self, from: SocketAddr, header: &RelayHeader, inner: &[u8], now: Instant) {
-        let ends = self.sender_of(&header.tag).zip(self.peers.find(header.other)).filter(|_| self.relaying.serves());
+        let ends = self.sender_of(&header.tag).zip(self.peers.find(header.other)).filter(|_| self.relaying.is_relay());
         let ends = ends.map(|(sender, receiver)| (self.relaying.neighbour(sender), self.relaying.neighbour(receiver)));
         let next = ends.and_then(|(sender, receiver)| Some((sender.host, relay::forward(from, &sender, &receiver)?)));
         let Some((sender, (hop, header))) = next else {
             self.outbox.counters.unknown_sender += 1;
             return;
         };
-        if self.peers.get_mut(&sender).is_some_and(|peer| peer.relayed.take(RELAYED_RATE, inner.len() as u64, now)) {
+        if self.peers.get_mut(&sender).is_some_and(|peer| peer.relay_budget.take(RELAYED_RATE, inner.len() as u64, now))
+        {
             self.outbox.transmit(hop.source, hop.to, [&header.emit()[..], inner].concat());
         } else {
             self.outbox.counters.rate_limited += 1;
@@ -255,13 +256,13 @@ impl GossipTransport {
     pub(super) fn start_probe(&mut self, host: HostId, now: Instant) {
         let nonce = self.rng.next_u64();
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        let Some(to) = peer.probe_path(now).filter(|_| peer.pair.is_some()) else { return };
-        let (stage, pause) = match peer.probe_repetition() {
+        let Some(to) = peer.probe_path(now).filter(|_| peer.channel.is_some()) else { return };
+        let (stage, pause) = match peer.probe_repeat_delay() {
             Some(pause) => (ProbeStage::First, pause),
             None => (ProbeStage::Direct, peer.probe_timeout()),
         };
         peer.round_began = now;
-        let (deadline, plain) = (now + pause, peer.plain_ours);
+        let (deadline, plain) = (now + pause, peer.own_plain_status);
         peer.probe = Some(LivenessProbe {
             nonce,
             to,
@@ -279,7 +280,7 @@ impl GossipTransport {
     /// Sends a probe at once, at most every 200 ms, to a member that we hear but who has not answered us yet.
     pub(super) fn prompt_probe(&mut self, host: HostId, now: Instant) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        let recent = peer.last_prompt_probe.is_some_and(|last| now.saturating_duration_since(last) < PROMPT_GAP);
+        let recent = peer.last_prompt_probe.is_some_and(|last| now.saturating_duration_since(last) < PROMPT_PROBE_GAP);
         let has_answered = peer.validated_source.is_some() || peer.indirect.in_use.is_some();
         if peer.probe.is_some() || recent || (peer.state == MemberState::Up && has_answered) {
             return;
@@ -384,12 +385,12 @@ impl GossipTransport {
     }
 
     /// Changes the keys of a member's channel, and keeps the index of tags in step.
-    pub(super) fn change_pair<T>(
+    pub(super) fn update_channel<T>(
         &mut self,
         host: HostId,
         change: impl FnOnce(&mut PairChannel, &LocalHost, &BoxKeys) -> T,
     ) -> Option<T> {
-        let pair = self.peers.get_mut(&host)?.pair.as_mut()?;
+        let pair = self.peers.get_mut(&host)?.channel.as_mut()?;
         pair.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
         let result = change(pair, &self.local, &self.box_keys);
         self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
@@ -397,54 +398,55 @@ impl GossipTransport {
     }
 
     /// Changes to the box key in a member's HOST record if the same run has replaced it. Returns whether it has.
-    pub(super) fn follow_replacement(&mut self, host: HostId, body: Option<&HostBody>, now: Instant) -> bool {
-        let Some(body) = body.filter(|_| self.relaying.has(FEATURE_KEY_REPLACEMENT)) else { return false };
-        let pair = self.peers.get(&host).and_then(|peer| peer.pair.as_ref());
+    pub(super) fn adopt_replaced_box_key(&mut self, host: HostId, body: Option<&HostBody>, now: Instant) -> bool {
+        let Some(body) = body.filter(|_| self.relaying.has_feature(FEATURE_KEY_REPLACEMENT)) else { return false };
+        let pair = self.peers.get(&host).and_then(|peer| peer.channel.as_ref());
         if !pair
             .is_some_and(|pair| pair.their_epoch() == body.boot_epoch && !pair.is_for(&body.box_key, body.boot_epoch))
         {
             return false;
         }
 
-        let followed =
-            self.change_pair(host, |pair, local, own| pair.follow(local, own, host, body.box_key, now + OVERLAP));
+        let followed = self.update_channel(host, |pair, local, own| {
+            pair.switch_to_their_new_key(local, own, host, body.box_key, now + OVERLAP)
+        });
         self.outbox.emit(GossipEvent::ChannelsChanged);
         followed.flatten().is_some()
     }
 
     /// Accepts a box key that a member has just replaced, as a predecessor did.
-    pub(super) fn accept_former_box(&mut self, host: HostId, their_box: [u8; 32], now: Instant) {
+    pub(super) fn accept_former_box_key(&mut self, host: HostId, their_box: [u8; 32], now: Instant) {
         if let Some(keys) = PairKeys::new(&self.local, &self.box_keys.current, host, their_box) {
-            self.change_pair(host, |pair, _, _| pair.keep_former(keys, now + OVERLAP));
+            self.update_channel(host, |pair, _, _| pair.keep_former(keys, now + OVERLAP));
         }
     }
 
     /// Rederives the channel to a member when its HOST record is of a new run.
-    pub(super) fn renew_pair(&mut self, host: HostId, body: Option<HostBody>, now: Instant) {
+    pub(super) fn renew_channel(&mut self, host: HostId, body: Option<HostBody>, now: Instant) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let wireguard_key = body.as_ref().map(|body| body.wireguard_key);
         peer.features = body.as_ref().map_or(0, |body| body.features);
-        let same_channel = match (&peer.pair, &body) {
+        let same_channel = match (&peer.channel, &body) {
             (Some(pair), Some(body)) => pair.is_for(&body.box_key, body.boot_epoch),
             _ => false,
         };
         if !same_channel {
-            if let Some(old) = peer.pair.take() {
+            if let Some(old) = peer.channel.take() {
                 old.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
-                self.ended_at = self.ended_at.max(old.sequence());
+                self.highest_ended_sequence = self.highest_ended_sequence.max(old.sequence());
                 peer.previous_gre_key = Some((old.gre_key(), now + GRE_KEY_OVERLAP));
             }
             peer.validated_source = None;
             peer.keys_changed_at = Some(now);
             peer.labels = LabelExchange::default();
             // A run with fresh keys has heard nothing from us yet, nor we from it.
-            (peer.plain_heard, peer.plain_theirs) = (PlainStatus::Unknown, PlainStatus::Unknown);
+            (peer.acked_plain_status, peer.their_plain_status) = (PlainStatus::Unknown, PlainStatus::Unknown);
             let ended = self.ended.get(&host);
-            peer.pair = body.and_then(|body| {
+            peer.channel = body.and_then(|body| {
                 let keys = PairKeys::new(&self.local, &self.box_keys.current, host, body.box_key)?;
-                Some(PairChannel::new(keys, body.boot_epoch, self.ended_at).resume(ended))
+                Some(PairChannel::new(keys, body.boot_epoch, self.highest_ended_sequence).resume(ended))
             });
-            if let Some(pair) = &mut peer.pair {
+            if let Some(pair) = &mut peer.channel {
                 if let ReplacementStage::Preparing { next, .. } = &self.box_keys.stage {
                     pair.set_next(&self.local, Some(next), host);
                 }
@@ -455,7 +457,7 @@ impl GossipTransport {
                 peer.schedule_indirect_search(now);
             }
         }
-        let cut_off = peer.pair.is_none() && peer.state.is_reachable();
+        let cut_off = peer.channel.is_none() && peer.state.is_reachable();
         if cut_off {
             // It withdrew its HOST record or published an invalid key, so nothing can be sealed for it any more.
             self.member_down(host, DownReason::NoAnswer, now);
@@ -476,10 +478,10 @@ impl GossipTransport {
         let host = other.host();
         let their_box = other.box_keys.current.public;
         let keys = PairKeys::from_shared(&self.local, self.box_keys.current.public, host, their_box, shared);
-        let pair = PairChannel::new(keys, other.local.boot_epoch, self.ended_at);
+        let pair = PairChannel::new(keys, other.local.boot_epoch, self.highest_ended_sequence);
         let Some(peer) = self.peers.get_mut(&host) else { return };
         self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
-        peer.pair = Some(pair);
+        peer.channel = Some(pair);
         peer.endpoint = Some(address);
         peer.validated_source = Some(address);
         self.wireguard_keys.set(host, Some(wireguard_key));
@@ -489,10 +491,10 @@ impl GossipTransport {
     /// Removes a member and its channel, but keeps what protects against replays.
     pub(super) fn remove_member(&mut self, host: HostId) {
         if let Some(peer) = self.peers.remove(&host)
-            && let Some(pair) = peer.pair
+            && let Some(pair) = peer.channel
         {
             pair.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
-            self.ended_at = self.ended_at.max(pair.sequence());
+            self.highest_ended_sequence = self.highest_ended_sequence.max(pair.sequence());
             // It may be added again in this run, and its old datagrams must not be accepted a second time.
             if self.ended.len() >= MAX_MEMBERS {
                 self.ended.pop_first();

@@ -238,7 +238,7 @@ impl TrustState {
 
     /// The owner ids of authority records.
     pub(super) fn authorities(&self) -> impl Iterator<Item = HostId> + use<> {
-        let mut line = Vec::from_iter(self.decisions.lineage.line());
+        let mut line = Vec::from_iter(self.decisions.lineage.trusted_and_predecessors());
         line.sort_by_key(|id| self.key_of(id.as_owner()).is_none());
         line.into_iter().map(|id| id.as_owner())
     }
@@ -477,10 +477,10 @@ impl TrustState {
             if suspect && !is_cut_off && !long_expired.contains(host) {
                 *standing = CertificateStatus::Full;
             }
-            if peers.get(host).is_some_and(|peer| peer.is_cut_off != is_cut_off)
+            if peers.get(host).is_some_and(|peer| peer.is_expired_and_cut_off != is_cut_off)
                 && let Some(peer) = peers.get_mut(host)
             {
-                peer.is_cut_off = is_cut_off;
+                peer.is_expired_and_cut_off = is_cut_off;
                 changed = true;
                 if is_cut_off {
                     outbox.emit(GossipEvent::ExpiredMemberCutOff { host: *host });
@@ -499,9 +499,10 @@ impl TrustState {
                 let before = std::mem::replace(&mut peer.cert_status, standing);
                 if before == CertificateStatus::Full && standing != CertificateStatus::Full {
                     let owner = PrefixOwner::Member(host);
-                    peer.frozen = rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
+                    peer.frozen_prefixes =
+                        rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
                 } else if standing == CertificateStatus::Full {
-                    peer.frozen.clear();
+                    peer.frozen_prefixes.clear();
                 }
                 before
             };

@@ -31,7 +31,7 @@ const VERDICT_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 const VERDICT_GAPS_PER_MEMBER: (Duration, Duration) = (Duration::from_millis(16), Duration::from_secs(1));
 /// The rate limit on sending members the records that they lack. A push reaches nearly all members within milliseconds.
 /// When it does not, as when a whole cluster starts at once, the members that have the record pass it on.
-const HANDOVER_RATE: Rate = Rate { per_second: 8, burst: 32 };
+const RESEND_RATE: Rate = Rate { per_second: 8, burst: 32 };
 
 /// Asks members for their verdicts on this host's prefixes.
 pub(super) struct VerdictPoller {
@@ -40,19 +40,19 @@ pub(super) struct VerdictPoller {
     /// No member is asked before this time.
     next_round: Instant,
     /// When a member that lacks that version is asked again, between two ticks.
-    next_unaware: Option<Instant>,
+    next_lagging_request: Option<Instant>,
     /// Limits how many such members are sent what they lack.
-    handovers: Bucket,
+    resend_budget: Bucket,
 }
 
 impl VerdictPoller {
     pub(super) fn new(now: Instant) -> Self {
-        Self { version: 0, next_round: now, next_unaware: None, handovers: Bucket::full(HANDOVER_RATE, now) }
+        Self { version: 0, next_round: now, next_lagging_request: None, resend_budget: Bucket::full(RESEND_RATE, now) }
     }
 
     /// When [`Self::tick`] is due, apart from the protocol period.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.next_unaware
+        self.next_lagging_request
     }
 
     #[cfg(test)]
@@ -67,13 +67,13 @@ impl VerdictPoller {
             peer.verdicts.next_request = None;
             peer.verdicts.pause = Duration::ZERO;
         }
-        (self.next_round, self.next_unaware) = (now, None);
+        (self.next_round, self.next_lagging_request) = (now, None);
     }
 
     /// Asks members for their verdicts on our prefixes: all of them occasionally, and those that lack our records with
     /// backoff.
     pub(super) fn tick(&mut self, transport: &mut GossipTransport, publisher: &RecordPublisher, now: Instant) {
-        self.next_unaware = None;
+        self.next_lagging_request = None;
         if !publisher.has_claims() {
             return;
         }
@@ -102,7 +102,7 @@ impl VerdictPoller {
         let unaware = self.unaware_members(&transport.peers);
         let next = unaware.iter().filter_map(|host| transport.peers.get(host)?.verdicts.next_request).min();
         // Each scan visits all members, so members that fall due close together are batched.
-        self.next_unaware = next.map(|at| at.max(now + first_pause));
+        self.next_lagging_request = next.map(|at| at.max(now + first_pause));
         if unaware.is_empty() {
             self.next_round = now + VERDICT_GAPS_PER_MEMBER.0 * transport.peers.len() as u32;
         }
@@ -131,8 +131,8 @@ impl VerdictPoller {
                 transport.outbox.emit(GossipEvent::VerdictsReceived { from: host });
             }
         }
-        if lacks_records && self.handovers.take(HANDOVER_RATE, 1, now) {
-            let own = store.of_owner(transport.host()).filter(|record| is_judged(record.key.kind));
+        if lacks_records && self.resend_budget.take(RESEND_RATE, 1, now) {
+            let own = store.of_owner(transport.host()).filter(|record| needs_verdict(record.key.kind));
             let lacking: Vec<RecordKey> =
                 own.filter(|record| record.version > version).map(|record| record.key).collect();
             spread::handle_want(transport, store, host, &lacking, now);
@@ -152,7 +152,7 @@ impl VerdictPoller {
     }
 
     /// Treats a member as if it had confirmed the current version at a random time in the past.
-    pub(super) fn assume_aware(&self, transport: &mut GossipTransport, host: HostId, now: Instant) {
+    pub(super) fn assume_up_to_date(&self, transport: &mut GossipTransport, host: HostId, now: Instant) {
         let first_query = idle_verdict_pause(transport.peers.len()) / 1024 * (transport.rng.next_u32() % 1024);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         peer.verdicts =
@@ -162,7 +162,7 @@ impl VerdictPoller {
 
 /// Tells a member which of its prefixes were accepted.
 pub(super) fn answer_request(transport: &mut GossipTransport, store: &RecordStore, rib: &Rib, host: HostId) {
-    let counts = |record: &&Record| is_judged(record.key.kind);
+    let counts = |record: &&Record| needs_verdict(record.key.kind);
     let version = store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
     let mut entries = rib.verdicts(host);
     entries.truncate(MAX_VERDICTS);
@@ -182,6 +182,6 @@ fn idle_verdict_pause(members: usize) -> Duration {
 
 /// Whether members are asked for verdicts on a record of this kind. Other kinds also spread by other means or change
 /// with every container, so having them does not imply having these.
-pub(super) fn is_judged(kind: RecordKind) -> bool {
+pub(super) fn needs_verdict(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::HOST | RecordKind::ROUTES | RecordKind::NETWORKS | RecordKind::CERTIFICATE)
 }

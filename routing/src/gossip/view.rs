@@ -226,7 +226,7 @@ pub enum GossipEvent {
     NetworksChanged,
     /// This host changed how it shares its containers' labels and names.
     SharingChanged(SharingMode),
-    /// [`super::Gossip::identities`] changed.
+    /// [`super::Gossip::address_labels`] changed.
     LabelsChanged,
     /// [`super::Gossip::pods`] or [`super::Gossip::node_prefixes`] changed.
     PodsChanged,

@@ -305,7 +305,7 @@ impl Issuer {
         let in_pool = |family: AddressFamily| config.settings.pool.iter().any(|pool| AddressFamily::of(pool) == family);
         let families = [(AddressFamily::V4, config.subnet_v4), (AddressFamily::V6, config.subnet_v6)];
         let in_use = families.into_iter().filter(|(family, _)| in_pool(*family));
-        let left = self.beside_others(&mut self.state.clone(), |state| {
+        let left = self.excluding_other_issuers(&mut self.state.clone(), |state| {
             in_use.map(|(family, len)| state.slice.count(family, len)).min()
         });
         left.map_or(0, |left| u64::try_from(left).unwrap_or(u64::MAX))
@@ -461,7 +461,7 @@ impl Issuer {
     /// Copies the state for the next change. A `unix_now` of 0 frees no subnets, since a fast clock would free them
     /// early.
     pub(super) fn next(&self, unix_now: u64) -> Box<LedgerState> {
-        let (mut next, _) = self.followed(unix_now);
+        let (mut next, _) = self.reconciled_ledger(unix_now);
         next.generation += 1;
         next
     }
@@ -509,7 +509,7 @@ impl Issuer {
         let subnets = match next.given.get(&host) {
             _ if request.is_for_node() => nodes::evict_replaced(next, request, host)?,
             Some(held) => held.clone(),
-            None => self.beside_others(next, |next| self.allocate(next, &request.subnets))?,
+            None => self.excluding_other_issuers(next, |next| self.allocate(next, &request.subnets))?,
         };
         let mut grants: Vec<Grant> = subnets.iter().copied().map(Grant::explicit).collect();
         grants.extend(request.allow.iter().copied());

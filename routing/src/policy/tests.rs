@@ -36,7 +36,7 @@ fn with_first(now: Instant) -> PolicyTracker {
 }
 
 fn active(tracker: &PolicyTracker) -> (u64, Option<&str>) {
-    tracker.in_force().map_or((0, None), |rules| (rules.revision, rules.text.as_deref()))
+    tracker.active_rules().map_or((0, None), |rules| (rules.revision, rules.text.as_deref()))
 }
 
 fn outcome(tracker: &PolicyTracker) -> Option<PolicyOutcome> {

@@ -115,7 +115,7 @@ impl Pods {
 
     /// Whether the labels that another node has for a pod's address are the pod's; `None` if it has none.
     pub(crate) fn is_right_at(&self, world: &World, node: usize, pod: Pod) -> Option<bool> {
-        let identities = world.nodes[node].engine()?.identities();
+        let identities = world.nodes[node].engine()?.address_labels();
         identities.of_member(self.host(pod.node), pod.address).map(|held| Some(&**held) == self.labels(pod))
     }
 

@@ -125,7 +125,7 @@ impl MetricsPage {
         page.put(Metric::PolicyInfo, &[&policy_hash(&policy)], 1.0);
         page.count(Metric::PolicyRules, &[], policy.rules.len() as u64);
         let cluster = self.policy_state.state.load();
-        let revision = cluster.tracker.in_force().map_or(0, |rules| rules.revision);
+        let revision = cluster.tracker.active_rules().map_or(0, |rules| rules.revision);
         page.count(Metric::PolicyClusterRevision, &[], revision);
         let counters = cluster.tracker.counters();
         page.count(Metric::PolicyChanges, &["applied"], counters.applied);

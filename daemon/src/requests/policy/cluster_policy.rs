@@ -269,7 +269,7 @@ impl ClusterPolicyRequests {
             stage,
             left_s: tracker.deadline().map(|at| at.saturating_duration_since(now).as_secs_f64().ceil() as u64),
             previous,
-            in_force: tracker.in_force().filter(|rules| rules.text.is_some()).map_or(0, |rules| rules.revision),
+            in_force: tracker.active_rules().filter(|rules| rules.text.is_some()).map_or(0, |rules| rules.revision),
             hosts: self.policy_hosts(now),
             history: tracker.history().iter().rev().map(past).collect(),
         }
@@ -347,7 +347,7 @@ impl ClusterPolicyRequests {
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
         let mut problems = Vec::from_iter(self.lagging_hosts());
         if let Some(refusal) = state.tracker.refusal() {
-            let active = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
+            let active = match state.tracker.active_rules().filter(|rules| rules.text.is_some()) {
                 Some(rules) => format!("revision {} stays active", rules.revision),
                 None => "this host's own policy stays active".to_owned(),
             };

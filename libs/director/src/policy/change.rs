@@ -79,7 +79,7 @@ pub fn no_policy_right(members: &[MemberView]) -> ApiError {
 pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: ClockReading) -> PolicyTracker {
     let mut tracker = tracker.clone();
     if let Some(entry) = current.current(&stored::key()) {
-        tracker.follow_entry(&stored::read(entry), entry, now.unix_ms, now.instant);
+        tracker.sync_from_entry(&stored::read(entry), entry, now.unix_ms, now.instant);
     }
     tracker.handle_timeout(now.unix_ms / 1000, now.instant);
     tracker

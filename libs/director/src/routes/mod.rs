@@ -89,7 +89,7 @@ impl RouteManager {
         self.memory.update(context, &members, policy, &services.watched.catalogue);
         let withheld = self.memory.withheld_names(context, &members);
         let gossip = &*context.gossip;
-        let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
+        let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.address_labels());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
         let HostBoundary { published, protected, addresses, .. } = context.inputs.openings.clone();
@@ -174,7 +174,7 @@ fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Ve
             header: header.map(|header| header.emit()),
         };
         let (gre, indirect_path) =
-            (context.gossip.gre_keys(view.host, context.now), context.gossip.bypass_route(view.host).map(path));
+            (context.gossip.gre_keys(view.host, context.now), context.gossip.indirect_route(view.host).map(path));
         let is_plain_paused = context.gossip.pauses_plain(view.host);
         Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, indirect_path })
     };

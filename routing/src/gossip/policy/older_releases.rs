@@ -1,4 +1,4 @@
-//! The POLICY records, in which releases without the store exchange the cluster's policy.
+//! The POLICY records, in which releases without the store of definitions exchange the cluster's policy.
 //!
 //! For them, the greatest (revision, hash) whose chunks have all arrived wins, whichever host with the right has published it.
 //!
@@ -16,29 +16,29 @@ use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard, PolicyStatus};
 
 use crate::gossip::store::RecordStore;
 use crate::policy::stored::{hex, policy_hash};
-use crate::policy::{ClusterPolicy, NOTICE};
+use crate::policy::{ClusterPolicy, NOTICE_PREFIX};
 
 /// Splits a policy into record bodies.
-pub(in crate::gossip) fn bodies(revision: u64, text: &str) -> Result<Vec<Vec<u8>>, BodyError> {
+pub(in crate::gossip) fn record_bodies(revision: u64, text: &str) -> Result<Vec<Vec<u8>>, BodyError> {
     if text.len() > MAX_DOCUMENT_BYTES {
         return Err(BodyError::TooLarge { bytes: text.len(), max: MAX_DOCUMENT_BYTES });
     }
 
     let notice = notice(&policy_hash(text));
-    let chunks = cut(text);
+    let chunks = split_into_chunks(text);
     let in_records = if chunks.is_empty() { text } else { &notice };
     let shards = PolicyShard::cut(revision, policy_hash(in_records), in_records.as_bytes())?;
 
-    let mut bodies: Vec<Vec<u8>> = shards.iter().map(PolicyShard::encode).collect();
+    let mut record_bodies: Vec<Vec<u8>> = shards.iter().map(PolicyShard::encode).collect();
     if !chunks.is_empty() {
-        bodies.resize(MAX_POLICY_SHARDS, Vec::new());
-        bodies.extend(chunks);
+        record_bodies.resize(MAX_POLICY_SHARDS, Vec::new());
+        record_bodies.extend(chunks);
     }
-    Ok(bodies)
+    Ok(record_bodies)
 }
 
 /// Maps the status that an older release reports for a notice to the policy that the notice names.
-pub(super) fn translate(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyStatus {
+pub(super) fn normalise_status(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyStatus {
     if status.hash == policy.hash || status.hash != policy_hash(&notice(&policy.hash)) {
         return status;
     }
@@ -90,12 +90,12 @@ pub(in crate::gossip) fn complete_policy(store: &RecordStore, owner: HostId) -> 
 
 /// The placeholder text in the records of a policy that travels in a document.
 fn notice(hash: &[u8; 32]) -> String {
-    format!("{NOTICE}{}\n\n", hex(hash))
+    format!("{NOTICE_PREFIX}{}\n\n", hex(hash))
 }
 
 /// Cuts a text that is too long for the records into chunks of 512 to 1,024 bytes; a shorter text gives none. The content of a line
 /// decides whether a chunk ends after it, so that texts with the same lines have the same chunks wherever those lines stand.
-pub(super) fn cut(text: &str) -> Vec<Vec<u8>> {
+pub(super) fn split_into_chunks(text: &str) -> Vec<Vec<u8>> {
     if text.len() <= MAX_POLICY_BYTES {
         return Vec::new();
     }

@@ -8,7 +8,7 @@ use overlay_wire::definition::message::{DefinitionMessage, OfferAck, OfferReply}
 use rand_core::RngCore as _;
 
 use super::puller::MergedOffer;
-use super::{is_older, offer, send, takes_part};
+use super::{is_replicating, offer, runs_older_release, send};
 use crate::definitions::DefinitionReplica;
 use crate::gossip::peer::Peer;
 use crate::gossip::transport::GossipTransport;
@@ -49,7 +49,7 @@ impl DeliveryTracker {
         *self = Self {
             number: transport.rng.next_u64(),
             acks: BTreeMap::new(),
-            pending: transport.peers.values().filter(|peer| takes_part(peer)).map(|peer| peer.host).collect(),
+            pending: transport.peers.values().filter(|peer| is_replicating(peer)).map(|peer| peer.host).collect(),
             next_batch: Some(now),
             deadline: Some(now + DELIVERY_TIME),
         };
@@ -63,7 +63,7 @@ impl DeliveryTracker {
         match self.acks.get(&peer.host) {
             Some(ack) => DeliveryOutcome::Confirmed(*ack),
             None if !peer.state.is_reachable() => DeliveryOutcome::Unreachable,
-            None if is_older(peer) => DeliveryOutcome::Older,
+            None if runs_older_release(peer) => DeliveryOutcome::Older,
             None => DeliveryOutcome::Unconfirmed,
         }
     }
@@ -87,7 +87,7 @@ impl DeliveryTracker {
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             self.pending.clear();
         }
-        self.pending.retain(|host| transport.peers.get(host).is_some_and(takes_part));
+        self.pending.retain(|host| transport.peers.get(host).is_some_and(is_replicating));
 
         let count = self.pending.len().min(BATCH_SIZE);
         for host in self.pending.range(..count) {

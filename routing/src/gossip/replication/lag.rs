@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 
-use super::takes_part;
+use super::is_replicating;
 use crate::definitions::DefinitionSigners;
 use crate::gossip::transport::GossipTransport;
 
@@ -40,7 +40,7 @@ impl LagTracker {
 
     /// Forgets the members that are no longer reachable, and returns one whose pull is due again.
     pub(super) fn poll_retry(&mut self, transport: &GossipTransport, now: Instant) -> Option<HostId> {
-        self.0.retain(|host, _| transport.peers.get(host).is_some_and(takes_part));
+        self.0.retain(|host, _| transport.peers.get(host).is_some_and(is_replicating));
 
         let (host, lag) =
             self.0.iter_mut().filter(|(_, lag)| lag.retry_at <= now).min_by_key(|(_, lag)| lag.retry_at)?;

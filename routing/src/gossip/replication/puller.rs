@@ -1,4 +1,7 @@
 //! Decides from which members to pull, verifies what arrives, and merges it.
+//!
+//! A *pull* fetches the versions of definitions that this host lacks. A member's *offer* of its digest starts one. So does a
+//! *consultation*, by which this host catches up before it makes a change of its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,9 +23,9 @@ use crate::gossip::trust::TrustState;
 /// Concurrent pulls from members with the permission, and as many from the others. So those cannot keep a change from arriving.
 const MAX_PULLS: usize = 3;
 /// The time for which a digest that has been pulled is not pulled again.
-const PULLED_MEMORY: Duration = Duration::from_secs(20);
+const REPULL_GAP: Duration = Duration::from_secs(20);
 /// The datagrams that a pull may receive at full speed until its next genuine version. The largest takes 1,100.
-const FREE_DATAGRAMS: usize = 2048;
+const UNMETERED_DATAGRAMS: usize = 2048;
 /// The longest round trip that timeouts allow for.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
@@ -50,7 +53,7 @@ struct PullSession {
     trust_epoch: u64,
     has_refused: bool,
     /// The datagrams that may still arrive without counting against the member's budget.
-    free_datagrams: usize,
+    unmetered_datagrams: usize,
 }
 
 /// The last pull from a member that left nothing to fetch.
@@ -167,30 +170,30 @@ impl PullScheduler {
             // Any member can replay old versions. They must not cost a verification, or make a change on this host wait.
             if replica.is_obsolete(&entry) {
                 if !session.has_refused {
-                    session.free_datagrams = FREE_DATAGRAMS;
+                    session.unmetered_datagrams = UNMETERED_DATAGRAMS;
                 }
                 continue;
             }
 
             let staged_bytes = self.staging.bytes();
-            let has_space = staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, staged_bytes, now_ms);
+            let has_space = staged_bytes < MAX_STORED_BYTES && replica.is_within_limits(&entry, staged_bytes, now_ms);
             match authenticate(entry, host, replica, trust, &self.local.cluster) {
                 Some(entry) if has_space => {
                     session.pull.note_progress(now);
-                    session.free_datagrams = FREE_DATAGRAMS;
+                    session.unmetered_datagrams = UNMETERED_DATAGRAMS;
                     self.staging.insert(host, entry);
                 }
                 _ => {
                     session.has_refused = true;
-                    session.free_datagrams = 0;
+                    session.unmetered_datagrams = 0;
                 }
             }
         }
 
-        if session.free_datagrams == 0 {
+        if session.unmetered_datagrams == 0 {
             return DatagramBudget::Gossip;
         }
-        session.free_datagrams -= 1;
+        session.unmetered_datagrams -= 1;
         DatagramBudget::Transfer
     }
 
@@ -203,7 +206,7 @@ impl PullScheduler {
     }
 
     /// Notes that a member has told a trial's time left. Returns whether staged versions were waiting for that.
-    pub(super) fn note_timed(&mut self, trial_id: u64) -> bool {
+    pub(super) fn note_trial_time_known(&mut self, trial_id: u64) -> bool {
         self.staging.untimed.remove(&trial_id).is_some()
     }
 
@@ -236,7 +239,7 @@ impl PullScheduler {
             let pulled = self.pulled.get(&host).filter(|pulled| {
                 reasons.digest == Some(pulled.digest)
                     && pulled.trust_epoch == replica.trust_epoch()
-                    && now < pulled.at + PULLED_MEMORY
+                    && now < pulled.at + REPULL_GAP
             });
 
             if !reasons.is_consultation && (is_same || pulled.is_some()) {
@@ -248,7 +251,7 @@ impl PullScheduler {
                     reasons,
                     trust_epoch: replica.trust_epoch(),
                     has_refused: false,
-                    free_datagrams: if replica.signers().contains(host) { FREE_DATAGRAMS } else { 0 },
+                    unmetered_datagrams: if replica.signers().contains(host) { UNMETERED_DATAGRAMS } else { 0 },
                 };
                 self.sessions.insert(host, session);
             } else {

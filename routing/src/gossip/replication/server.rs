@@ -90,7 +90,7 @@ impl PullServer {
 
     /// Takes bytes from the budgets. A member must have answered a probe, or a forged address could direct them at a third party.
     fn charge(&mut self, transport: &mut GossipTransport, host: HostId, bytes: usize, now: Instant) -> bool {
-        let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return false };
+        let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_path_validated()) else { return false };
         let bytes = bytes as u64;
         if !self.total.has(TOTAL_RATE, bytes, now) {
             return false;
@@ -98,7 +98,7 @@ impl PullServer {
 
         // A relay has one budget for all of a member's gossip, including its probes.
         let has_budget = if peer.indirect.in_use.is_some() {
-            peer.answers.take(ANSWER_RATE, bytes, now)
+            peer.answer_budget.take(ANSWER_RATE, bytes, now)
         } else {
             self.members.entry(host).or_insert_with(|| Bucket::full(MEMBER_RATE, now)).take(MEMBER_RATE, bytes, now)
         };

@@ -73,7 +73,7 @@ impl TrialClock {
     }
 
     /// Corrects an estimate by a member's report. No member can shorten any other timer.
-    pub(super) fn correct(&mut self, id: u64, left: Duration, now: Instant) {
+    pub(super) fn correct_estimate(&mut self, id: u64, left: Duration, now: Instant) {
         if let Some(now_ms) = self.wall_clock(now)
             && let Some(Some(timer)) = self.timers.get_mut(&id)
             && timer.is_estimate

@@ -104,7 +104,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     assert!(left_out.is_empty() && too_old.is_empty() && in_documents.contains(&RecordKind::EGRESS_SOURCES));
     for node in &mut sim.nodes[1..] {
         assert_eq!(node.gossip.names()[&host], names(1004));
-        let known = node.gossip.identities();
+        let known = node.gossip.address_labels();
         assert!((0..251).all(|n| known.of_member(host, ip(n)).is_some_and(|it| **it == routed(n))));
         let heard = &node.gossip.services()[&host];
         assert!(heard.instances.iter().eq(instances.values()) && heard.definitions == definitions(2000));
@@ -178,7 +178,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
     sim.nodes[0].gossip.prefer_labels(["zone".to_owned()].into(), now);
     assert!(has_zone(&sim));
     converge(&mut sim);
-    assert_eq!(sim.nodes[1].gossip.identities().of_member(host, ip(0)), Some(&long.into()));
+    assert_eq!(sim.nodes[1].gossip.address_labels().of_member(host, ip(0)), Some(&long.into()));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn labels_whose_remainder_is_missing_are_unknown() {
     sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0)), (ip(1), LabelSet::new())].into(), now);
     sim.nodes[0].gossip.documents.forget(host);
     sim.run_for(SECOND * 3);
-    let known = sim.nodes[1].gossip.identities();
+    let known = sim.nodes[1].gossip.address_labels();
     assert!(known.of_member(host, ip(0)).is_none() && known.of_member(host, ip(1)).is_some());
 }
 

@@ -29,7 +29,7 @@ fn publish(sim: &mut Sim, at: usize, list: &[(&str, &str)]) -> usize {
 
 /// The role that a node knows for an address; `None` if it is unknown.
 fn known(sim: &Sim, at: usize, address: &str) -> Option<String> {
-    let labels = sim.nodes[at].gossip.identities().labels(ip(address))?;
+    let labels = sim.nodes[at].gossip.address_labels().labels(ip(address))?;
     Some(labels.get("role").cloned().unwrap_or_default())
 }
 

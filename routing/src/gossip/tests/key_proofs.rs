@@ -62,7 +62,7 @@ fn present(sim: &mut Sim, from: usize, proof: &KeyProof) {
     GossipMessage::Probe { nonce: 1, plain: PlainStatus::Unknown }.encode(&mut bytes);
 
     let gossip = &mut sim.nodes[from].gossip;
-    let pair = gossip.transport.peers.get_mut(&key(JUDGE).host_id()).unwrap().pair.as_mut().unwrap();
+    let pair = gossip.transport.peers.get_mut(&key(JUDGE).host_id()).unwrap().channel.as_mut().unwrap();
     let datagram = pair.seal(&bytes, gossip.local.boot_epoch, &mut gossip.transport.rng).unwrap();
     sim.deliver(address(from), address(JUDGE), &datagram);
 }

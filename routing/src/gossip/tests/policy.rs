@@ -64,7 +64,7 @@ fn healed_partition_marks_only_the_losing_sides_revisions_as_overwritten() {
         let mut tracker = PolicyTracker::default();
         for (_, event) in &sim.nodes[node].events {
             if let GossipEvent::PolicyChanged(policy) = event {
-                tracker.follow(policy, NOW, sim.now);
+                tracker.sync_from(policy, NOW, sim.now);
             }
         }
         stored::overwritten_revisions(sim.nodes[node].gossip.definitions(), tracker.history())

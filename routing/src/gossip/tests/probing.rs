@@ -40,8 +40,8 @@ fn probe_is_repeated_after_one_and_a_half_round_trips_or_not_at_all() {
     let now = Instant::now();
     let repetition = |rtt: Option<u64>| {
         let mut peer = Peer::new(member(0), MemberAuthority::Static, now, now);
-        rtt.into_iter().for_each(|rtt| peer.measure(Duration::from_millis(rtt)));
-        peer.probe_repetition().map(|pause| pause.as_millis())
+        rtt.into_iter().for_each(|rtt| peer.record_rtt(Duration::from_millis(rtt)));
+        peer.probe_repeat_delay().map(|pause| pause.as_millis())
     };
     assert_eq!([repetition(None), repetition(Some(1)), repetition(Some(200))], [Some(250), Some(50), Some(300)]);
     // Above two thirds of a second, the maximum probe timeout expires before an answer counts as late.

@@ -13,7 +13,7 @@ use overlay_wire::{Encapsulation, HostId};
 use super::certified::SECOND;
 use super::sim::{Sim, address, key, member, own_host, prefix};
 use crate::gossip::box_keys::OVERLAP;
-use crate::gossip::replacement::SETTLE;
+use crate::gossip::replacement::SETTLE_TIME;
 use crate::gossip::{Gossip, GossipConfig, GossipEvent, MemberState, OwnHost, SavedGossip, SentRecords, cluster_id};
 use crate::peering::{EncapsulationChoice, PlainNegotiation, PlainRules, UnderlayInfo};
 use crate::relay::RelayTable;
@@ -88,7 +88,7 @@ fn snapshot(sim: &mut Sim, at: usize, towards: HostId) -> Snapshot {
     Snapshot {
         choice,
         gre: gossip.gre_keys(towards, sim.now).unwrap(),
-        relay_header: gossip.bypass_route(towards).and_then(|(_, header)| header),
+        relay_header: gossip.indirect_route(towards).and_then(|(_, header)| header),
         relays: gossip.relay_table(),
     }
 }
@@ -335,7 +335,7 @@ fn member_that_was_cut_off_returns_without_an_alarm() {
         // It misses the record, but too briefly for a verdict.
         let mut sim = cluster(&[NEWER, features], 1);
         age(&mut sim, 0, DAY);
-        sim.run_for(SETTLE - SECOND / 2);
+        sim.run_for(SETTLE_TIME - SECOND / 2);
         sim.partition(&[0], &[1]);
         let before = box_key(&sim, 0, 1);
         sim.run_for(SECOND * 2);

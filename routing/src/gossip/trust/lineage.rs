@@ -1,4 +1,4 @@
-//! The authority's keys: which are trusted, which are retired, and the signed statements that lead from one to the next.
+//! The certificate authority's keys: which are trusted, which are retired, and the signed statements that lead from one to the next.
 //!
 //! Trust only moves forward:
 //!
@@ -71,7 +71,7 @@ impl KeyLineage {
     }
 
     /// The trusted keys and the predecessors that they list. A host that joined later has never trusted those.
-    pub(super) fn line(&self) -> BTreeSet<CaId> {
+    pub(super) fn trusted_and_predecessors(&self) -> BTreeSet<CaId> {
         let of_trusted = self.statements.iter().filter(|statement| self.trusted.contains(&statement.key));
         let predecessors = of_trusted.flat_map(|statement| statement.retires.iter().copied());
         self.trusted.iter().map(ca_id).chain(predecessors).collect()
@@ -121,7 +121,7 @@ impl KeyLineage {
             statement.successor.is_none_or(|next| self.may_trust(&next))
         } else {
             // A retired key cannot change the successor that it has named.
-            self.leads_to_trusted(&statement, &self.line())
+            self.leads_to_trusted(&statement, &self.trusted_and_predecessors())
                 && of_key().all(|held| held.successor == statement.successor)
         };
         if !is_new || !is_allowed || !is_signed_by(&statement.record, &statement.key, cluster) {
@@ -135,7 +135,7 @@ impl KeyLineage {
             Some(at) => self.statements[at] = statement,
             None => self.statements.push(statement),
         }
-        self.retire();
+        self.finish_rotations();
         true
     }
 
@@ -184,21 +184,23 @@ impl KeyLineage {
     }
 
     /// Finishes each rotation whose successor has retired a trusted key.
-    fn retire(&mut self) {
-        while let Some(successor) = self.statements.iter().find(|statement| self.finishes(statement)) {
+    fn finish_rotations(&mut self) {
+        while let Some(successor) = self.statements.iter().find(|statement| self.finishes_rotation(statement)) {
             let survivors = self.descendants(successor.key);
             let ended = self.trusted.extract_if(.., |key| !survivors.contains(key));
             self.retired.extend(ended.map(|key| ca_id(&key)));
         }
 
-        let line = self.line();
+        let trusted_and_predecessors = self.trusted_and_predecessors();
         let mut statements = std::mem::take(&mut self.statements);
-        statements.retain(|statement| self.trusted.contains(&statement.key) || self.leads_to_trusted(statement, &line));
+        statements.retain(|statement| {
+            self.trusted.contains(&statement.key) || self.leads_to_trusted(statement, &trusted_and_predecessors)
+        });
         self.statements = statements;
     }
 
     /// Whether a statement's key is trusted and retires a trusted ancestor. In a circle of keys, none is another's ancestor.
-    fn finishes(&self, statement: &KeyStatement) -> bool {
+    fn finishes_rotation(&self, statement: &KeyStatement) -> bool {
         let is_ancestor = |key: IdentityPublic| {
             self.descendants(key).contains(&statement.key) && !self.descendants(statement.key).contains(&key)
         };
@@ -206,9 +208,10 @@ impl KeyLineage {
             && statement.retires.iter().filter_map(|id| self.key_of(*id)).any(is_ancestor)
     }
 
-    fn leads_to_trusted(&self, statement: &KeyStatement, line: &BTreeSet<CaId>) -> bool {
-        let is_on_line = |next: IdentityPublic| next != statement.key && line.contains(&ca_id(&next));
-        line.contains(&statement.signer()) && statement.successor.is_some_and(is_on_line)
+    fn leads_to_trusted(&self, statement: &KeyStatement, trusted_and_predecessors: &BTreeSet<CaId>) -> bool {
+        let is_on_line =
+            |next: IdentityPublic| next != statement.key && trusted_and_predecessors.contains(&ca_id(&next));
+        trusted_and_predecessors.contains(&statement.signer()) && statement.successor.is_some_and(is_on_line)
     }
 
     fn successors_of(&self, key: &IdentityPublic) -> impl Iterator<Item = IdentityPublic> {

@@ -1,5 +1,6 @@
 //! The recovery key that this host has pinned, and that key's statements.
 //!
+//! The *recovery key* is kept offline, and can replace a stolen cluster authority. A host obeys only the one that it has *pinned*.
 //! The pin changes in three ways only: from none to the first key that an issuer announces, to the replacement that the pinned key
 //! names, and by an administrator of this host. A statement carries its own proof, so it counts whoever delivers it.
 
@@ -19,7 +20,7 @@ const MAX_REPLACEMENTS: usize = 4;
 pub(in crate::gossip) struct RecoveryPin {
     key: Option<CaId>,
     /// The authority of the last recovery that this host has followed, so that a replacement key can repeat it without effect.
-    followed: Option<CaId>,
+    last_recovered_authority: Option<CaId>,
     /// The statements by which earlier keys led to the pinned one, oldest first.
     replacements: Vec<Record>,
     /// The pinned key's newest statement about the authority.
@@ -43,7 +44,7 @@ impl RecoveryPin {
 
     pub(super) fn pin(&mut self, key: CaId) {
         if self.key != Some(key) {
-            *self = Self { key: Some(key), followed: self.followed, ..Self::default() };
+            *self = Self { key: Some(key), last_recovered_authority: self.last_recovered_authority, ..Self::default() };
         }
     }
 
@@ -99,7 +100,7 @@ impl RecoveryPin {
                 self.statement = Some(record);
 
                 let Some(authority) = authority else { return Some(PinUpdate::Stored) };
-                let is_repeated = self.followed.replace(ca_id(&authority)) == Some(ca_id(&authority));
+                let is_repeated = self.last_recovered_authority.replace(ca_id(&authority)) == Some(ca_id(&authority));
                 let is_active = is_repeated || lineage.descends_from(authority);
                 Some(if is_active { PinUpdate::Stored } else { PinUpdate::Recovered(authority) })
             }
@@ -129,7 +130,7 @@ impl RecoveryPin {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_list(out, self.key.iter(), |out, key| out.extend_from_slice(&key.0));
-        put_list(out, self.followed.iter(), |out, key| out.extend_from_slice(&key.0));
+        put_list(out, self.last_recovered_authority.iter(), |out, key| out.extend_from_slice(&key.0));
         put_list(out, self.replacements.iter(), |out, record| record.encode(out));
         put_list(out, self.statement.iter(), |out, record| record.encode(out));
     }
@@ -137,7 +138,7 @@ impl RecoveryPin {
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             key: list(reader, |reader| reader.array("recovery key").map(CaId))?.pop(),
-            followed: list(reader, |reader| reader.array("recovered authority").map(CaId))?.pop(),
+            last_recovered_authority: list(reader, |reader| reader.array("recovered authority").map(CaId))?.pop(),
             replacements: list(reader, Record::decode)?,
             statement: list(reader, Record::decode)?.pop(),
         })

@@ -66,7 +66,7 @@ impl Issuer {
     /// # Errors
     /// When a record would exceed a limit, which no operation allows.
     pub fn authority_records(&self) -> Result<Vec<Record>, IssuerError> {
-        self.records(&self.followed(0).0)
+        self.records(&self.reconciled_ledger(0).0)
     }
 
     /// Whether another issuer has replaced the authority's key, that is, whether `trusted` (all keys trusted in the

@@ -1,5 +1,6 @@
 //! Updates the ledger from the allocations and revocations that the cluster knows about.
 //!
+//! The *ledger* is an issuer's stored list of tokens, subnets and certificates.
 //! A ledger may know less than the members do, because it was rolled back or because two hosts imported the same
 //! export. The members' state then takes precedence, and this issuer continues from there.
 
@@ -83,7 +84,7 @@ impl Issuer {
     /// The change that brings the ledger up to date with the members; `None` if it already is.
     #[must_use]
     pub fn catch_up(&self) -> Option<PendingChange<LedgerFindings>> {
-        let (mut next, value) = self.followed(0);
+        let (mut next, value) = self.reconciled_ledger(0);
         next.generation = self.state.generation;
         if next == self.state && !value.is_behind {
             return None;
@@ -134,7 +135,7 @@ impl Issuer {
     }
 
     /// Copies the state, merges in what the members hold, and frees the subnets that are due.
-    pub(super) fn followed(&self, unix_now: u64) -> (Box<LedgerState>, LedgerFindings) {
+    pub(super) fn reconciled_ledger(&self, unix_now: u64) -> (Box<LedgerState>, LedgerFindings) {
         let mut next = self.state.clone();
         let slice = &mut next.slice;
         next.freeing.retain(|(at, prefix)| {
@@ -145,7 +146,7 @@ impl Issuer {
             keep
         });
         let is_unknown =
-            self.follow_removals(&mut next) | self.follow_certificates(&mut next) | self.follow_revocations(&mut next);
+            self.follow_removals(&mut next) | self.merge_certificates(&mut next) | self.merge_revocations(&mut next);
         // Something was signed in this slot that the ledger lacks. That is proof too, unless another host signs in the same slot.
         let is_behind = self.is_behind || (is_unknown && self.twin().is_none() && self.importers().is_empty());
         let mut withdrawn = 0;
@@ -158,7 +159,7 @@ impl Issuer {
 
     /// Marks the subnets and serials of valid certificates as used. Returns whether this issuer signed any that its
     /// ledger lacks.
-    fn follow_certificates(&self, next: &mut LedgerState) -> bool {
+    fn merge_certificates(&self, next: &mut LedgerState) -> bool {
         let mut is_unknown = false;
         let slot = u16::from(next.slots.0);
         for (host, signed) in &self.heard.certificates {
@@ -191,7 +192,7 @@ impl Issuer {
     }
 
     /// Keeps hosts revoked that were revoked in this issuer's name. Returns whether its ledger lacked any.
-    fn follow_revocations(&self, next: &mut LedgerState) -> bool {
+    fn merge_revocations(&self, next: &mut LedgerState) -> bool {
         let mut is_unknown = false;
         let own = self.heard.records_of(self.ca()).filter(|record| is_of_slot(record, next.slots.0));
         for host in own.flat_map(revoked_in).collect::<Vec<_>>() {
@@ -205,7 +206,11 @@ impl Issuer {
 
     /// Runs an operation on a state whose slice excludes other issuers' free blocks. If two issuers have overlapping
     /// blocks, both pick the same winner: the one with the smaller block, or else the one with the lower id.
-    pub(super) fn beside_others<T>(&self, next: &mut LedgerState, act: impl FnOnce(&mut LedgerState) -> T) -> T {
+    pub(super) fn excluding_other_issuers<T>(
+        &self,
+        next: &mut LedgerState,
+        act: impl FnOnce(&mut LedgerState) -> T,
+    ) -> T {
         let of_others = self.heard.issuers.iter().filter(|(_, body)| body.ca == self.ca());
         let blocks = of_others.flat_map(|(host, body)| body.free.iter().map(|block| (*host, *block)));
         let is_theirs = |(host, block): &(HostId, Prefix)| {

@@ -249,7 +249,7 @@ impl Model {
 
     fn is_lost(&self, entry: &DefinitionEntry, definitions: &Definitions, now_ms: u64) -> bool {
         let register = definitions.register(entry.key()).expect("it has the version");
-        let winner = register.in_force(now_ms);
+        let winner = register.active_at(now_ms);
         !entry.is_running(now_ms)
             && entry.text_at(now_ms) != winner.text_at(now_ms)
             && self.is_hidden(entry, winner, register.entries(), now_ms)

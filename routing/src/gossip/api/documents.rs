@@ -145,7 +145,7 @@ impl Gossip {
         self.tables.record_changed(kind);
         self.transport.outbox.emit(GossipEvent::RecordChanged { key: RecordKey { kind, shard: 0, ..key } });
         if kind == RecordKind::POLICY {
-            self.refresh_policy();
+            self.import_older_policies();
         }
     }
 }

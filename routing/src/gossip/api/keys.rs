@@ -8,7 +8,7 @@ use overlay_wire::gossip::RecordKind;
 use crate::gossip::box_keys::{OVERLAP, ReplacementStage};
 use crate::gossip::pair::PairChannel;
 use crate::gossip::peer::Peer;
-use crate::gossip::replacement::{self, SETTLE};
+use crate::gossip::replacement::{self, SETTLE_TIME};
 use crate::gossip::{Gossip, GossipEvent};
 
 impl Gossip {
@@ -34,7 +34,7 @@ impl Gossip {
         self.transport.box_keys.hold(now);
         match self.transport.box_keys.stage {
             ReplacementStage::Steady => {}
-            ReplacementStage::Preparing { .. } => replacement::end(&mut self.transport, now),
+            ReplacementStage::Preparing { .. } => replacement::end_replacement(&mut self.transport, now),
             ReplacementStage::Overlap { until, .. } => self.end_overlap(until, now),
         }
     }
@@ -47,7 +47,7 @@ impl Gossip {
             ReplacementStage::Preparing { .. } => {}
             ReplacementStage::Overlap { until, .. } if until <= now => self.end_overlap(until, now),
             ReplacementStage::Overlap { until, .. } => {
-                let has_settled = |pair: &PairChannel| pair.confirmed().is_some_and(|at| at + SETTLE <= now);
+                let has_settled = |pair: &PairChannel| pair.confirmed().is_some_and(|at| at + SETTLE_TIME <= now);
                 let settled = replacement::members_with(&self.transport, has_settled);
                 self.switch_box_key(&settled, until, now);
                 self.announce_box_key(now);
@@ -60,7 +60,7 @@ impl Gossip {
     pub(super) fn follow_older_member(&mut self, host: HostId, now: Instant) {
         let ReplacementStage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
         let Some(peer) = self.transport.peers.get(&host) else { return };
-        if peer.sees_new_key_as_restart() && peer.pair.as_ref().and_then(PairChannel::confirmed).is_some() {
+        if peer.sees_new_key_as_restart() && peer.channel.as_ref().and_then(PairChannel::confirmed).is_some() {
             self.switch_box_key(&[host], until, now);
         }
     }
@@ -82,12 +82,12 @@ impl Gossip {
     fn end_overlap(&mut self, until: Instant, now: Instant) {
         let remaining = replacement::members_with(&self.transport, PairChannel::has_next);
         self.switch_box_key(&remaining, until, now);
-        replacement::end(&mut self.transport, now);
+        replacement::end_replacement(&mut self.transport, now);
     }
 
     fn switch_box_key(&mut self, members: &[HostId], until: Instant, now: Instant) {
         for &host in members {
-            replacement::switch(&mut self.transport, host, until);
+            replacement::switch_to_new_key(&mut self.transport, host, until);
             // The requests are repeated until they are answered, which the member can do only after it has forgotten the earlier ones.
             if self.transport.peers.get(&host).is_some_and(Peer::sees_new_key_as_restart) {
                 self.subscribe_again(host, now);

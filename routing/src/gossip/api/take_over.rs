@@ -111,11 +111,11 @@ impl Gossip {
         }
         self.adopt_shards();
         // The predecessor has spread the others' records.
-        self.spreader.keep_own(self.local.host);
+        self.spreader.retain_own_pushes(self.local.host);
 
         saved.members.iter().for_each(|member| self.load_member(member, now));
         self.refresh_cert_statuses(now);
-        self.tables.follow_gateways(&self.transport.peers, now);
+        self.tables.update_silent_gateways(&self.transport.peers, now);
         self.tables.invalidate();
         self.rebuild_tables();
         for SavedMember { host, labels, .. } in saved.members {
@@ -131,7 +131,7 @@ impl Gossip {
         if let Some(Ok(definitions)) = saved.definitions.map(|blob| Definitions::decode(&blob.0, &self.local.cluster)) {
             self.load_definitions(&definitions, now);
         }
-        self.refresh_policy();
+        self.import_older_policies();
         self.transport.peers.reindex_timers();
     }
 
@@ -165,22 +165,22 @@ impl Gossip {
             state: peer.state,
             in_state_for: now.saturating_duration_since(peer.since),
             down_reason: peer.down_reason,
-            frozen: peer.frozen.clone(),
-            accepted: peer.pair.as_ref().map(|pair| pair.accepted()),
-            former_box_key: peer.pair.as_ref().and_then(|pair| pair.their_former_box()),
+            frozen: peer.frozen_prefixes.clone(),
+            accepted: peer.channel.as_ref().map(|pair| pair.accepted()),
+            former_box_key: peer.channel.as_ref().and_then(|pair| pair.their_former_box_key()),
             newest_contact: peer.contact.newest_seen,
             endpoint: peer.endpoint,
             source: peer.source,
             validated_source: peer.validated_source,
             observed: peer.observed,
-            near: peer.paths.near,
+            near: peer.paths.shared_link_address,
             bypass: peer.indirect.current(),
             silent_for: peer.last_heard.map(|at| now.saturating_duration_since(at)),
             rtt: peer.rtt,
             rounds: peer.rounds.save(),
-            plain_ours: peer.plain_ours,
-            plain_heard: peer.plain_heard,
-            plain_theirs: peer.plain_theirs,
+            plain_ours: peer.own_plain_status,
+            plain_heard: peer.acked_plain_status,
+            plain_theirs: peer.their_plain_status,
             proven_key: self.transport.wireguard_keys.proven(peer.host),
             label_version: peer.labels.version(),
             labels: labels.map(|(address, labels)| (address, (**labels).clone())).collect(),
@@ -190,7 +190,7 @@ impl Gossip {
     fn load_member(&mut self, saved: &SavedMember, now: Instant) {
         self.transport.wireguard_keys.assume_proven(saved.host, saved.proven_key);
         if let Some(their_box) = saved.former_box_key {
-            self.transport.accept_former_box(saved.host, their_box, now);
+            self.transport.accept_former_box_key(saved.host, their_box, now);
         }
         let has_lower_id = self.local.host < saved.host;
         let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
@@ -199,13 +199,13 @@ impl Gossip {
         (peer.since, peer.down_reason) = (before(now, saved.in_state_for), saved.down_reason);
         peer.contact.next = (peer.state != MemberState::Up).then_some(now);
         peer.contact.newest_seen = peer.contact.newest_seen.max(saved.newest_contact);
-        if let Some((pair, accepted)) = peer.pair.as_mut().zip(saved.accepted) {
+        if let Some((pair, accepted)) = peer.channel.as_mut().zip(saved.accepted) {
             pair.refuse_up_to(accepted);
         }
         if peer.cert_status != CertificateStatus::Full {
-            peer.frozen.clone_from(&saved.frozen);
+            peer.frozen_prefixes.clone_from(&saved.frozen);
         }
-        (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);
+        (peer.endpoint, peer.source, peer.paths.shared_link_address) = (saved.endpoint, saved.source, saved.near);
         peer.indirect.end();
         if let Some(indirect) = saved.bypass {
             punch::begin_search(peer, has_lower_id, now);
@@ -214,12 +214,12 @@ impl Gossip {
         }
         (peer.validated_source, peer.observed) = (saved.validated_source, saved.observed);
         (peer.last_heard, peer.rtt) = (saved.silent_for.map(|age| before(now, age)), saved.rtt);
-        (peer.plain_ours, peer.plain_heard, peer.plain_theirs) =
+        (peer.own_plain_status, peer.acked_plain_status, peer.their_plain_status) =
             (saved.plain_ours, saved.plain_heard, saved.plain_theirs);
         // The answer to a probe that is under way goes to the predecessor, or has not been asked for yet.
         (peer.rounds, peer.probe) = (LossHistory::load(saved.rounds), None);
         peer.labels.advance_to(saved.label_version);
-        if saved.state == MemberState::Suspect || peer.plain_ours != peer.plain_heard {
+        if saved.state == MemberState::Suspect || peer.own_plain_status != peer.acked_plain_status {
             peer.verification.next = Some(now);
         }
     }

@@ -1,4 +1,4 @@
-//! Runs each part at its deadline, and all of them once per protocol period.
+//! Runs each component at its deadline, and all of them once per protocol period.
 
 use std::time::{Duration, Instant};
 
@@ -96,7 +96,7 @@ impl Gossip {
     fn tick(&mut self, now: Instant) {
         self.next_tick = now + TICK;
         self.box_key_tick(now);
-        self.contacts.count_awaited(&self.transport.peers);
+        self.contacts.count_unreachable(&self.transport.peers);
         self.detector.probe_tick(&mut self.transport, now);
         spread::digest_tick(&mut self.transport, &self.store);
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
@@ -111,8 +111,8 @@ impl Gossip {
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.refresh_reflexive(now);
         self.relays_tick(now);
-        self.tables.follow_gateways(&self.transport.peers, now);
-        paths::near_tick(&mut self.transport, &self.links, now);
+        self.tables.update_silent_gateways(&self.transport.peers, now);
+        paths::shared_link_tick(&mut self.transport, &self.links, now);
         paths::return_tick(&mut self.transport, now);
         paths::keepalive_tick(&mut self.transport, &self.reflexive, &self.publisher.own().endpoints, now);
     }

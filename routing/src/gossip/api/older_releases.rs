@@ -1,4 +1,6 @@
-//! The exchange of definitions with releases up to 0.3.0, which have no store: their records are imported, and ours are mirrored.
+//! The exchange of definitions with releases up to 0.3.0, which have no store of definitions and keep them in gossip records.
+//!
+//! Their records are imported into the store. Ours are *mirrored*: published again as records in the old format.
 
 use std::time::Instant;
 
@@ -12,18 +14,18 @@ use crate::definitions::ImportedVersion;
 use crate::gossip::Gossip;
 use crate::gossip::config::GossipError;
 use crate::gossip::policy::older_releases;
-use crate::gossip::replication::{MirrorScope, is_older};
+use crate::gossip::replication::{MirrorScope, runs_older_release};
 use crate::gossip::view::GossipEvent;
 use crate::policy::{ClusterPolicy, highest_revision, stored};
 
 /// The number of hosts that publish all definitions for older releases.
-const MIRRORS: usize = 3;
+const MIRROR_HOSTS: usize = 3;
 
 impl Gossip {
     /// Whether a member's definitions have to be imported from its records: it has the permission, and runs an older release.
     #[must_use]
     pub fn is_older_author(&self, host: HostId) -> bool {
-        self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
+        self.transport.peers.get(&host).is_some_and(runs_older_release) && self.may_define_services(host)
     }
 
     /// Adds versions from an older author's records, if they are new and not [early](ImportedVersion::is_early).
@@ -48,15 +50,15 @@ impl Gossip {
     /// Decides which definitions this host publishes for older members.
     pub(super) fn refresh_mirror(&mut self) {
         let peers = &self.transport.peers;
-        let older_members = peers.values().filter(|peer| is_older(peer)).count();
-        if older_members > 0 || peers.values().all(|peer| peer.pair.is_some()) {
+        let older_members = peers.values().filter(|peer| runs_older_release(peer)).count();
+        if older_members > 0 || peers.values().all(|peer| peer.channel.is_some()) {
             self.replication.replica.set_older_members(older_members);
         }
 
         let own = self.local.host;
         let mirror = if !self.replication.replica.has_older_members() || !self.may_define_services(own) {
             MirrorScope::Nothing
-        } else if self.replication.other_authors(&self.transport).nth(MIRRORS - 1).is_some_and(|last| last < own) {
+        } else if self.replication.other_authors(&self.transport).nth(MIRROR_HOSTS - 1).is_some_and(|last| last < own) {
             MirrorScope::Own
         } else {
             MirrorScope::All
@@ -79,9 +81,9 @@ impl Gossip {
             return Err(GossipError::OldRevision { revision, known: known.revision });
         }
 
-        let pieces = older_releases::bodies(revision, text)?;
+        let pieces = older_releases::record_bodies(revision, text)?;
         self.publish_shards(RecordKind::POLICY, ChunkPlacement { pieces, left_out: 0 }, now);
-        self.refresh_policy();
+        self.import_older_policies();
         self.rebuild_tables();
         Ok(stored::policy_hash(text))
     }
@@ -89,7 +91,7 @@ impl Gossip {
     /// Imports the policies in the records of hosts that are not known to have the store.
     ///
     /// This host's own records count too, because it may have run an older release before.
-    pub(super) fn refresh_policy(&mut self) {
+    pub(super) fn import_older_policies(&mut self) {
         let without_store = self.transport.peers.values().filter(|peer| peer.features & FEATURE_DEFINITIONS == 0);
         let hosts = without_store.map(|peer| peer.host).chain([self.local.host]);
         let owners: Vec<HostId> = hosts.filter(|host| self.has_policy_right(*host)).collect();
@@ -125,27 +127,27 @@ impl Gossip {
         };
 
         self.replication.replica.import(import, unix_now.saturating_mul(1000));
-        self.policy.follow(self.replication.replica.definitions(), &mut self.transport.outbox);
+        self.policy.reload(self.replication.replica.definitions(), &mut self.transport.outbox);
     }
 
     /// Publishes the current revision for older members, if that is up to this host.
-    pub(super) fn mirror_policy(&mut self, now: Instant) {
+    pub(super) fn publish_policy_for_older(&mut self, now: Instant) {
         let Some(policy) = self.policy() else { return };
-        if self.policy.is_mirrored || !self.has_to_mirror(policy) {
+        if self.policy.is_mirrored || !self.must_publish_for_older(policy) {
             return;
         }
 
         // Saved records stay as they are. New ones would replace a later revision that this host has forgotten.
         let saved = older_releases::complete_policy(&self.store, self.local.host);
         if saved.is_none_or(|saved| saved.revision != policy.revision || saved.hash != policy.hash)
-            && let Ok(pieces) = older_releases::bodies(policy.revision, &policy.text)
+            && let Ok(pieces) = older_releases::record_bodies(policy.revision, &policy.text)
         {
             self.publish_shards(RecordKind::POLICY, ChunkPlacement { pieces, left_out: 0 }, now);
         }
         self.policy.is_mirrored = true;
     }
 
-    fn has_to_mirror(&self, policy: &ClusterPolicy) -> bool {
+    fn must_publish_for_older(&self, policy: &ClusterPolicy) -> bool {
         let is_served_by_author = || {
             self.transport.peers.get(&policy.author).is_some_and(|peer| peer.state.is_reachable())
                 && self.has_policy_right(policy.author)

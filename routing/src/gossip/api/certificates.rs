@@ -50,7 +50,7 @@ impl Gossip {
         self.trust.load_history(&membership.remembered);
         self.transport.refresh_endpoints();
         self.refresh_cert_statuses(now);
-        self.refresh_policy();
+        self.import_older_policies();
         self.rebuild_tables();
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Gossip {
         self.refresh_cert_statuses(now);
         self.rebuild_tables();
         // A revision that was too high for the clock may be valid now.
-        self.refresh_policy();
+        self.import_older_policies();
     }
 
     /// Returns the latest time at which this host trusted its clock, in Unix seconds. Save it every few minutes.
@@ -258,7 +258,7 @@ impl Gossip {
     /// Collects the cluster state for an issuer on this host.
     #[must_use]
     pub fn heard(&self) -> ClusterState {
-        issuers::heard(self.sources())
+        issuers::cluster_state(self.sources())
     }
 
     /// Publishes the state of this host's ledger, unless the members already have this version or a later one.

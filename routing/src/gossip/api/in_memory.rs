@@ -65,12 +65,12 @@ impl Gossip {
     ) {
         let host = other.local.host;
         self.transport.connect_in_memory(&other.transport, other.publisher.own().wireguard_key, address, shared);
-        self.verdicts.assume_aware(&mut self.transport, host, now);
+        self.verdicts.assume_up_to_date(&mut self.transport, host, now);
         let Some(peer) = self.transport.peers.get_mut(&host) else { return };
         peer.state = MemberState::Up;
         peer.since = now;
         peer.last_heard = Some(now);
-        peer.measure(round_trip);
+        peer.record_rtt(round_trip);
         peer.contact.next = None;
         peer.contact.newest_seen = Some((other.local.boot_epoch, 0));
         for record in other.store.of_owner(host) {

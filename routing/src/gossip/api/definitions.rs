@@ -179,7 +179,7 @@ impl Gossip {
             let now_ms = self.trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
             self.replication.replica.endorse(self.local.signing_key(), now_ms);
             self.forget_old_removals(now_ms, now);
-            self.mirror_policy(now);
+            self.publish_policy_for_older(now);
             self.replication.tick(&mut self.transport);
         }
 
@@ -190,8 +190,8 @@ impl Gossip {
     pub(super) fn advance_replication(&mut self, now: Instant) {
         if self.replication.advance(&mut self.transport, now) {
             self.refresh_mirror();
-            self.follow_stored_policy(now);
-            self.tables.follow_grants(self.replication.replica.definitions());
+            self.reload_policy(now);
+            self.tables.update_lapsed_grants(self.replication.replica.definitions());
             self.rebuild_tables_if_due(now);
             self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
         }

@@ -32,11 +32,11 @@ impl Gossip {
     /// not fit.
     pub fn publish_labels<L: Clone + Into<Arc<LabelSet>>>(
         &mut self,
-        identities: &BTreeMap<IpAddr, L>,
+        address_labels: &BTreeMap<IpAddr, L>,
         now: Instant,
     ) -> usize {
         self.refresh_sharing(now);
-        let given = identities.iter().map(|(address, labels)| (*address, labels.clone().into()));
+        let given = address_labels.iter().map(|(address, labels)| (*address, labels.clone().into()));
         let (changed, remainders) = self.tables.labels.set_own(given.collect());
         self.publish_table::<MoreLabels>(&remainders, &[], now);
         self.subscriptions.notify(&mut self.transport, self.tables.labels.own(), &changed, now);
@@ -52,8 +52,8 @@ impl Gossip {
 
     /// Sets the label keys that rules name. If a container's labels overflow a record, older releases get these first.
     pub fn prefer_labels(&mut self, keys: BTreeSet<String>, now: Instant) {
-        if let Some(identities) = self.tables.labels.prefer(keys) {
-            self.publish_labels(&identities, now);
+        if let Some(address_labels) = self.tables.labels.set_preferred_keys(keys) {
+            self.publish_labels(&address_labels, now);
         }
     }
 
@@ -110,7 +110,7 @@ impl Gossip {
 
     /// The labels of the addresses in the overlay.
     #[must_use]
-    pub fn identities(&self) -> Arc<AddressLabels> {
+    pub fn address_labels(&self) -> Arc<AddressLabels> {
         Arc::clone(self.tables.labels.get())
     }
 
@@ -195,9 +195,10 @@ impl Gossip {
     /// Publishes this host's label records, or withdraws them while labels are shared on request. Returns how many addresses did not fit.
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = LabelsByAddress::new();
-        let identities = if self.sharing.current == SharingMode::OnRequest { &none } else { self.tables.labels.own() };
+        let address_labels =
+            if self.sharing.current == SharingMode::OnRequest { &none } else { self.tables.labels.own() };
         let published = std::mem::take(&mut self.sharing.label_chunks);
-        let placed = overlay_wire::gossip::identities::place(published, identities);
+        let placed = overlay_wire::gossip::identities::place(published, address_labels);
         let left_out = placed.left_out;
         // Encoding cannot fail: the labels are valid and the chunk is within its size limit.
         let bodies = placed

@@ -1,4 +1,4 @@
-//! Dispatches each incoming datagram to the parts that handle it.
+//! Dispatches each incoming datagram to the components that handle it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -42,7 +42,7 @@ impl Gossip {
                 self.handle_sealed(DatagramPath::of(from), tag, &SealedPayload { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) => {
-                if !self.contacts.presence.pass_back(&mut self.transport, from, ephemeral, bytes) {
+                if !self.contacts.presence.forward_answer(&mut self.transport, from, ephemeral, bytes) {
                     self.handle_introduce(from, &ephemeral, &SealedPayload { header, nonce, ciphertext }, now);
                 }
             }
@@ -68,7 +68,7 @@ impl Gossip {
             // Path probes and their answers test a path other than the one in use.
             let moves = !matches!(message, Ok(GossipMessage::PathProbe { .. } | GossipMessage::PathAck { .. }));
             if opened.is_newest && moves {
-                paths::follow(&mut self.transport, host, from, now);
+                paths::switch_to_source(&mut self.transport, host, from, now);
             }
             if matches!(message, Ok(GossipMessage::Probe { .. } | GossipMessage::PathProbe { .. })) {
                 punch::handle_direct_datagram(&mut self.transport, host, from, now);
@@ -144,7 +144,7 @@ impl Gossip {
                 if self.handle_definition_message(host, message, now) == DatagramBudget::Transfer
                     && let Some(peer) = self.transport.peers.get_mut(&host)
                 {
-                    peer.bucket.refund(datagram_bytes as u64);
+                    peer.receive_budget.refund(datagram_bytes as u64);
                 }
             }
             GossipMessage::PathProbe { nonce } => self.handle_path_probe(host, from, nonce, now),
@@ -209,8 +209,8 @@ impl Gossip {
         let opened = self.contacts.open_introduce(&self.transport.peers, self.trust.revoked(), from, ephemeral, sealed);
         let (introducer, content) = match opened {
             Some(FirstContact::Introduce(introduce)) => *introduce,
-            Some(FirstContact::Notice(statement)) => return self.accept_recovery(*statement, now),
-            Some(FirstContact::Query(query)) => {
+            Some(FirstContact::RecoveryNotice(statement)) => return self.accept_recovery(*statement, now),
+            Some(FirstContact::PresenceQuery(query)) => {
                 let answered =
                     self.contacts.presence.answer(&mut self.transport, &self.store, &self.local, *query, now);
                 self.transport.outbox.counters.unauthenticated += u64::from(answered.is_none());
@@ -276,7 +276,7 @@ impl Gossip {
             }
             return;
         }
-        peer.measure(round_trip);
+        peer.record_rtt(round_trip);
         if peer.endpoint != Some(from) {
             // The current probe went to the old address.
             peer.probe = None;

@@ -17,7 +17,7 @@ impl Gossip {
         stored::next_revision(self.definitions())
     }
 
-    /// The cluster's policy: the store's current version.
+    /// The cluster's policy: its current version among the definitions.
     #[must_use]
     pub fn policy(&self) -> Option<&ClusterPolicy> {
         self.policy.get()
@@ -40,14 +40,15 @@ impl Gossip {
     pub fn policy_statuses(&self) -> BTreeMap<HostId, PolicyStatus> {
         let of_kind = self.store.iter().filter(|record| record.key.kind == RecordKind::POLICY_STATUS);
         let statuses = of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?)));
-        statuses.map(|(host, status)| (host, self.policy.translate(status))).collect()
+        statuses.map(|(host, status)| (host, self.policy.normalise_status(status))).collect()
     }
 
-    /// Follows a change of the store. Only the author mirrors at once, so that older members name the right host.
-    pub(super) fn follow_stored_policy(&mut self, now: Instant) {
-        self.policy.follow(self.replication.replica.definitions(), &mut self.transport.outbox);
+    /// Reads the policy again after the definitions have changed. Only its author republishes it for older releases at once, so that
+    /// they name the right host.
+    pub(super) fn reload_policy(&mut self, now: Instant) {
+        self.policy.reload(self.replication.replica.definitions(), &mut self.transport.outbox);
         if self.policy().is_some_and(|policy| policy.author == self.local.host) {
-            self.mirror_policy(now);
+            self.publish_policy_for_older(now);
         }
     }
 }

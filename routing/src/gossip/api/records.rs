@@ -11,7 +11,7 @@ use crate::gossip::documents::document_key;
 use crate::gossip::publish::ReturnedRecordAction;
 use crate::gossip::store::{MergeOutcome, RecordFreshness, RecordStore};
 use crate::gossip::validation::is_valid_body;
-use crate::gossip::verdicts::is_judged;
+use crate::gossip::verdicts::needs_verdict;
 use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, membership, paths, punch, sources};
 use crate::rib::ForeignPrefixes;
@@ -66,7 +66,7 @@ impl Gossip {
     /// Publishes a record of ours when its body differs from what is published.
     pub(in crate::gossip) fn publish(&mut self, key: RecordKey, body: Vec<u8>, now: Instant) {
         let Some(version) = self.publisher.publish(&mut self.store, key, body) else { return };
-        if is_judged(key.kind) {
+        if needs_verdict(key.kind) {
             self.verdicts.restart(&mut self.transport.peers, version, now);
             self.next_tick = self.next_tick.min(now + FIRST_QUERY_DELAY);
         }
@@ -125,7 +125,7 @@ impl Gossip {
         }
         let key = record.key;
         let is_host = record.key.kind == RecordKind::HOST;
-        if is_host && paths::contact_moved(&mut self.transport.peers, &record, now) {
+        if is_host && paths::contact_new_addresses(&mut self.transport.peers, &record, now) {
             self.transport.peers.get_mut(&key.owner).into_iter().for_each(|peer| punch::search_again(peer, now));
         }
         let run = |store: &RecordStore| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
@@ -136,8 +136,8 @@ impl Gossip {
         let mut is_same_run = false;
         if is_host {
             let body = self.store.host_body(key.owner);
-            is_same_run = self.transport.follow_replacement(key.owner, body.as_ref(), now);
-            self.transport.renew_pair(key.owner, body, now);
+            is_same_run = self.transport.adopt_replaced_box_key(key.owner, body.as_ref(), now);
+            self.transport.renew_channel(key.owner, body, now);
             membership::contact_new_member(&mut self.transport.peers, key.owner, now);
         }
         if !is_same_run && run_before.is_some() && run_before != run(&self.store) {

@@ -31,7 +31,7 @@ impl Gossip {
 
     /// Publishes the ids of this issuer's tokens, so that members pass on the requests that name them.
     pub fn set_tokens(&mut self, tokens: Vec<[u8; 8]>, now: Instant) {
-        self.transport.relaying.tokens = tokens;
+        self.transport.relaying.token_ids = tokens;
         self.publish_reach(now);
     }
 
@@ -56,7 +56,7 @@ impl Gossip {
 
     /// The route of a member's datagrams while it has no direct path, with the header that they need for a relay.
     #[must_use]
-    pub fn bypass_route(&self, member: HostId) -> Option<(RelayHop, Option<RelayHeader>)> {
+    pub fn indirect_route(&self, member: HostId) -> Option<(RelayHop, Option<RelayHeader>)> {
         self.transport.route(member, self.transport.peers.get(&member)?.indirect.current()?)
     }
 
@@ -66,8 +66,8 @@ impl Gossip {
         let relaying = &self.transport.relaying;
         let mut table = RelayTable::default();
         for peer in self.transport.peers.values() {
-            let (Some(pair), neighbour) = (&peer.pair, relaying.neighbour(peer)) else { continue };
-            if relaying.serves() && neighbour.hop.is_some() {
+            let (Some(pair), neighbour) = (&peer.channel, relaying.neighbour(peer)) else { continue };
+            if relaying.is_relay() && neighbour.hop.is_some() {
                 table.by_tag.extend(pair.receive_tags().map(|tag| (tag, neighbour)));
                 table.by_id.insert(ShortId::of(peer.host), neighbour);
             }
@@ -121,7 +121,8 @@ impl Gossip {
 
     /// Applies the rate limit to a JOIN, and gives it to this host's issuer or to the member that has its token.
     pub(super) fn handle_join(&mut self, origin: JoinOrigin, token: &[u8; 8], datagram: &[u8], now: Instant) {
-        let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.path, JoinPath::Forwarded(..));
+        let is_own =
+            self.transport.relaying.token_ids.contains(token) || matches!(origin.path, JoinPath::Forwarded(..));
         let elsewhere = self.joins.issuer_of(&self.transport, token).filter(|_| !is_own);
         let issues = self.issuer.is_issuer() && !self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now);
         if elsewhere.is_none() && !issues {
@@ -142,7 +143,7 @@ impl Gossip {
         };
 
         if let Some(issuer) = elsewhere {
-            self.joins.pass(&mut self.transport, issuer, origin, datagram, budget, now);
+            self.joins.forward_request(&mut self.transport, issuer, origin, datagram, budget, now);
         }
         // Issuers that were made from one backup share tokens.
         if issues {
@@ -188,7 +189,7 @@ impl Gossip {
     }
 
     pub(super) fn relays_tick(&mut self, now: Instant) {
-        if !self.transport.relaying.has(FEATURE_INDIRECT_PATHS) {
+        if !self.transport.relaying.has_feature(FEATURE_INDIRECT_PATHS) {
             return;
         }
         self.transport.relaying.has_label = self.transport.relaying.is_labelled(self.trust.certificate());

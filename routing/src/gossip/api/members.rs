@@ -13,7 +13,7 @@ use crate::cluster::MAX_MEMBERS;
 use crate::gossip::config::{GossipError, StaticMember};
 use crate::gossip::membership::MemberIntroduction;
 use crate::gossip::peer::Peer;
-use crate::gossip::spread::urgency;
+use crate::gossip::spread::send_priority;
 use crate::gossip::validation::is_valid_body;
 use crate::gossip::view::{CertificateStatus, GossipEvent, MemberAuthority};
 use crate::gossip::{Gossip, membership};
@@ -53,7 +53,7 @@ impl Gossip {
                     peer.member = member;
                     peer.authority = MemberAuthority::Static;
                     peer.cert_status = CertificateStatus::Full;
-                    peer.is_cut_off = false;
+                    peer.is_expired_and_cut_off = false;
                     if moved && !peer.state.is_reachable() {
                         peer.restart_contact(now);
                     }
@@ -123,7 +123,7 @@ impl Gossip {
         }
         if let Some(peer) = self.transport.peers.get_mut(&host) {
             // An introduction dates from when this host joined, so the member's records are newer.
-            peer.add_older_hints(hints);
+            peer.add_fallback_hints(hints);
             return true;
         }
         let certificate = self.trust.active_certificate(host, certificate);
@@ -150,7 +150,7 @@ impl Gossip {
     /// addresses.
     pub(super) fn remember(&mut self, mut records: Vec<Record>, now: Instant) {
         records.retain(|record| record.key.kind != RecordKind::DECISIONS);
-        records.sort_by_key(|record| (urgency(record.key), record.key));
+        records.sort_by_key(|record| (send_priority(record.key), record.key));
         // A successor may be sorted before the authority that names it, so each authority needs one round.
         let of_authority = records.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
         let rounds = of_authority.map(|record| record.key.owner).collect::<BTreeSet<_>>().len();
@@ -178,14 +178,14 @@ impl Gossip {
                 if is_certified {
                     self.fall_back_to_certificate(key.owner, now);
                     self.refresh_cert_statuses(now);
-                    self.refresh_policy();
+                    self.import_older_policies();
                     self.read_recovery_announcement(key.owner, now);
                 }
             }
             RecordKind::RECOVERY => self.read_recovery_announcement(key.owner, now),
-            RecordKind::POLICY => self.refresh_policy(),
+            RecordKind::POLICY => self.import_older_policies(),
             // The member may have gone back to an older release.
-            RecordKind::HOST if self.has_policy_right(key.owner) => self.refresh_policy(),
+            RecordKind::HOST if self.has_policy_right(key.owner) => self.import_older_policies(),
             RecordKind::DOCUMENT => self.note_document(key, now),
             RecordKind::REACH => self.note_reach(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),
@@ -228,7 +228,7 @@ impl Gossip {
         self.trust.report_own_revocation(&mut self.transport.outbox);
         self.transport.outbox.emit(GossipEvent::TrustChanged);
         self.refresh_cert_statuses(now);
-        self.refresh_policy();
+        self.import_older_policies();
     }
 
     /// Checks every certificate against the wall clock.
@@ -240,7 +240,7 @@ impl Gossip {
             now,
         ) {
             self.tables.invalidate();
-            self.refresh_policy();
+            self.import_older_policies();
         }
     }
 }

@@ -78,7 +78,7 @@ impl Gossip {
     /// Gives a member back the budget for a chunk of an answer that this host has asked for. The requester sets the pace of those.
     pub fn refund_answer(&mut self, member: HostId, bytes: usize) {
         if let Some(peer) = self.transport.peers.get_mut(&member) {
-            peer.bucket.refund(bytes as u64);
+            peer.receive_budget.refund(bytes as u64);
         }
     }
 

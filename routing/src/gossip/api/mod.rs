@@ -1,6 +1,7 @@
-//! The methods of [`Gossip`](super::Gossip): its interface, and the steps that involve more than one part.
+//! The methods of [`Gossip`](super::Gossip): its interface, and the steps that involve more than one component.
 //!
-//! They fix the order in which parts are called and pass results from one to the next. State lives in the parts.
+//! The components are the fields of `Gossip`, and hold all state. These methods fix the order in which they are called, and pass results
+//! from one to the next. Each module here has the methods for one subject.
 
 mod certificates;
 mod containers;
