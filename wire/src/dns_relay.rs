@@ -1,5 +1,6 @@
 //! The EDNS option (RFC 6891) with which a program of this host asks its DNS server on behalf of a container.
 //!
+//! That program is the *relay*.
 //! The option lists the container's links, best first. Each is an address and the engine's name for its network.
 
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ pub const OPTION_CODE: u16 = 65_042;
 /// The size of a message's header.
 const HEADER_BYTES: usize = 12;
 /// The size of a response to a client that advertises none (RFC 1035).
-const PLAIN_BYTES: u16 = 512;
+const DEFAULT_UDP_BYTES: u16 = 512;
 /// The start of an OPT record: the root name and the type.
 const OPT: [u8; 3] = [0, 0, 41];
 /// The size of an OPT record without options.
@@ -51,7 +52,7 @@ impl<'a> RelayedLink<'a> {
     }
 }
 
-/// What the relay does with a response of the daemon.
+/// The relay's action on a response of the daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DnsRelayAction {
     /// It passes the response on, also if that is an outside server's failure.
@@ -66,7 +67,7 @@ pub enum DnsRelayAction {
 
 impl DnsRelayAction {
     /// The header's reserved bit (RFC 1035, section 4.1.1) tells apart the two meanings of a code. Older releases ignore it.
-    const MARK: u8 = 0x40;
+    const RESERVED_BIT: u8 = 0x40;
     const SERVFAIL: u8 = 2;
     const REFUSED: u8 = 5;
 
@@ -75,20 +76,20 @@ impl DnsRelayAction {
         let Some(flags) = response.get_mut(3) else { return };
         let code = match (self, *flags & 15) {
             // An outside server's refusal would be taken for the daemon's.
-            (Self::PassOn, Self::SERVFAIL | Self::REFUSED) => Self::MARK | Self::SERVFAIL,
+            (Self::PassOn, Self::SERVFAIL | Self::REFUSED) => Self::RESERVED_BIT | Self::SERVFAIL,
             (Self::PassOn, code) => code,
             (Self::Repeat, _) => Self::SERVFAIL,
             (Self::AskEngine, _) => Self::REFUSED,
-            (Self::AskForNeighbour, _) => Self::MARK | Self::REFUSED,
+            (Self::AskForNeighbour, _) => Self::RESERVED_BIT | Self::REFUSED,
         };
-        *flags = *flags & !(Self::MARK | 15) | code;
+        *flags = *flags & !(Self::RESERVED_BIT | 15) | code;
     }
 
     /// Reads it from a response, and removes its mark.
     pub fn take(response: &mut [u8]) -> Self {
         let Some(flags) = response.get_mut(3) else { return Self::Repeat };
-        let is_marked = *flags & Self::MARK != 0;
-        *flags &= !Self::MARK;
+        let is_marked = *flags & Self::RESERVED_BIT != 0;
+        *flags &= !Self::RESERVED_BIT;
         match (*flags & 15, is_marked) {
             (Self::SERVFAIL, false) => Self::Repeat,
             (Self::REFUSED, false) => Self::AskEngine,
@@ -160,7 +161,9 @@ impl<'a> PlainQuery<'a> {
         let mut message = self.head.to_vec();
         message[HEADER_BYTES - 1] = 1;
         message.extend(OPT);
-        for word in [self.edns_bytes.unwrap_or(PLAIN_BYTES), 0, 0, u16::try_from(options.len()).unwrap_or(u16::MAX)] {
+        for word in
+            [self.edns_bytes.unwrap_or(DEFAULT_UDP_BYTES), 0, 0, u16::try_from(options.len()).unwrap_or(u16::MAX)]
+        {
             message.extend(word.to_be_bytes());
         }
         message.extend(options);

@@ -25,7 +25,7 @@ pub const LANES_AT: usize = 2;
 pub const MESSAGE_BYTES: usize = 80;
 /// The first byte of a key message: IP version 4, which WireGuard's library demands, with a header length of zero. No release
 /// parses that as a packet, so none carries it for a container.
-const MESSAGE: u8 = 0x40;
+const KEY_MESSAGE_TYPE: u8 = 0x40;
 
 /// The UDP port from which a data packet was sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -136,7 +136,7 @@ impl KeyMessage {
     #[inline]
     #[must_use]
     pub fn parse(inner: &[u8]) -> Option<Self> {
-        if inner.first() == Some(&MESSAGE) { Self::parse_body(inner) } else { None }
+        if inner.first() == Some(&KEY_MESSAGE_TYPE) { Self::parse_body(inner) } else { None }
     }
 
     #[cold]
@@ -169,7 +169,7 @@ impl KeyMessage {
     #[must_use]
     pub fn emit(&self) -> [u8; MESSAGE_BYTES] {
         let write = |kind: u8, fields: &[&[u8]]| {
-            let (mut out, start) = ([0; MESSAGE_BYTES], [MESSAGE, kind, 0, MESSAGE_BYTES as u8]);
+            let (mut out, start) = ([0; MESSAGE_BYTES], [KEY_MESSAGE_TYPE, kind, 0, MESSAGE_BYTES as u8]);
             let bytes = start.iter().chain(fields.iter().copied().flatten());
             out.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
             out

@@ -16,7 +16,7 @@ pub use crate::former_names::mesh::*;
 /// The port at which the proxy listens.
 pub const PROXY_PORT: u16 = 7480;
 /// The bits of a ticket that tell it from others. The highest is its [`MeshSide`].
-const BITS: u32 = 22;
+const TICKET_BITS: u32 = 22;
 const FIRST_V4: u32 = Ipv4Addr::new(254, 64, 0, 0).to_bits();
 const FIRST_V6: u128 = Ipv6Addr::new(0x100, 0, 0, 0, 0x6d65, 0x7368, 0, 0).to_bits();
 
@@ -36,16 +36,16 @@ impl MeshSide {
     #[must_use]
     pub fn of(address: IpAddr) -> Option<Self> {
         let (is_ticket, low) = match address {
-            IpAddr::V4(it) => (it.to_bits() >> BITS == FIRST_V4 >> BITS, it.to_bits()),
-            IpAddr::V6(it) => (it.to_bits() >> BITS == FIRST_V6 >> BITS, it.to_bits() as u32),
+            IpAddr::V4(it) => (it.to_bits() >> TICKET_BITS == FIRST_V4 >> TICKET_BITS, it.to_bits()),
+            IpAddr::V6(it) => (it.to_bits() >> TICKET_BITS == FIRST_V6 >> TICKET_BITS, it.to_bits() as u32),
         };
-        is_ticket.then_some(if low >> (BITS - 1) & 1 == 0 { Self::Client } else { Self::Server })
+        is_ticket.then_some(if low >> (TICKET_BITS - 1) & 1 == 0 { Self::Client } else { Self::Server })
     }
 
     /// A ticket of this side in a client's family. Only the low bits of the number count.
     #[must_use]
     pub fn ticket(self, client: IpAddr, number: u64) -> IpAddr {
-        let low = (self as u32) << (BITS - 1) | number as u32 & ((1 << (BITS - 1)) - 1);
+        let low = (self as u32) << (TICKET_BITS - 1) | number as u32 & ((1 << (TICKET_BITS - 1)) - 1);
         match client {
             IpAddr::V4(_) => Ipv4Addr::from_bits(FIRST_V4 | low).into(),
             IpAddr::V6(_) => Ipv6Addr::from_bits(FIRST_V6 | u128::from(low)).into(),
@@ -73,7 +73,7 @@ pub fn is_ticket(address: IpAddr) -> bool {
 #[must_use]
 pub fn ticket_ranges() -> [Prefix; 2] {
     [(IpAddr::from(Ipv4Addr::from_bits(FIRST_V4)), 32), (Ipv6Addr::from_bits(FIRST_V6).into(), 128)]
-        .map(|(first, bits)| Prefix::truncating(first, bits - BITS as u8).expect("the length fits the family"))
+        .map(|(first, bits)| Prefix::truncating(first, bits - TICKET_BITS as u8).expect("the length fits the family"))
 }
 
 #[cfg(test)]

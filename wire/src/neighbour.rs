@@ -1,6 +1,6 @@
 //! Ethernet frames of ARP (RFC 826, RFC 5227) and IPv6 neighbour discovery (RFC 4861, RFC 4862), in one form for both families.
 //!
-//! Hosts of a cluster mark their probes and claims with a [`ElectionTag`], so that they can tell each other from other machines even while
+//! Hosts of a cluster mark their probes and claims with an [`ElectionTag`], to tell each other from other machines even while
 //! gossip does not get through. It follows the ARP packet, where a frame has padding anyway, or is the nonce option of RFC 3971.
 //! Other machines ignore both.
 
@@ -64,7 +64,7 @@ pub struct ElectionTag {
     pub role: ElectionRole,
     /// How many other members it reaches, up to 255.
     pub reach: u8,
-    /// How many hosts it thinks are ahead of it for this address.
+    /// Its rank: how many hosts it thinks are ahead of it for this address. An announcer sends its seniority here instead.
     pub turn: u8,
     /// The beginning of its id.
     pub host: [u8; 8],

@@ -136,7 +136,7 @@ impl HostBody {
         out.push(prefixes.len().min(255) as u8);
         prefixes.iter().for_each(|prefix| put_prefix(&mut out, prefix));
         if self.extension.is_empty() {
-            out.extend(mark_own(&self.prefixes, &prefixes));
+            out.extend(encode_own_prefix_bits(&self.prefixes, &prefixes));
         }
         out.extend_from_slice(&self.extension);
         if out.len() > MAX_HOST_BODY_BYTES {
@@ -216,7 +216,7 @@ impl HostBody {
 
 /// Encodes which of the sorted prefixes hold the host's own addresses: the first configured in each family. Empty if
 /// they are the lowest.
-fn mark_own(written: &[Prefix], ascending: &[Prefix]) -> Vec<u8> {
+fn encode_own_prefix_bits(written: &[Prefix], ascending: &[Prefix]) -> Vec<u8> {
     let first = |of: &[Prefix], ipv4: bool| of.iter().find(|prefix| prefix.is_ipv4() == ipv4).copied();
     if [true, false].iter().all(|ipv4| first(written, *ipv4) == first(ascending, *ipv4)) {
         return Vec::new();

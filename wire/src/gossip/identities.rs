@@ -1,4 +1,5 @@
 //! The body of the IDENTITIES record: the labels of the containers on the owner's host, by address.
+//! Despite its name, the record has nothing to do with a host's identity key.
 //!
 //! Every container is listed, even one without labels: a missing address means that its labels are not known yet, not
 //! that it has none. Addresses with the same labels are grouped. The reader must check that the record's signer owns an
@@ -23,7 +24,7 @@ pub const MAX_LABELS: usize = 128;
 /// The maximum size of one container's labels: keys and values, plus two bytes per label.
 pub const MAX_LABELS_BYTES: usize = 8192;
 /// The most labels of one container in a record, and their size. Further labels travel in a document.
-const IN_RECORD: (usize, usize) = (16, 512);
+const RECORD_LABEL_LIMITS: (usize, usize) = (16, 512);
 const SHARDS: ShardLimits = ShardLimits::known(RecordKind::IDENTITIES);
 /// The most groups in one record: what fits with the shortest entries.
 const MAX_GROUPS: usize = 128;
@@ -76,7 +77,7 @@ pub fn check_labels(labels: &LabelSet) -> Result<(), LabelError> {
 /// Whether a record or a message can carry all these labels of one container.
 #[must_use]
 pub fn fits_record(labels: &LabelSet) -> bool {
-    labels.len() <= IN_RECORD.0 && labels_len(labels) <= IN_RECORD.1
+    labels.len() <= RECORD_LABEL_LIMITS.0 && labels_len(labels) <= RECORD_LABEL_LIMITS.1
 }
 
 pub(super) fn labels_len(labels: &LabelSet) -> usize {
@@ -136,7 +137,7 @@ impl IdentitiesBody {
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] emits.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const ODD: DecodeError = DecodeError::Value { field: "identities" };
+        const NOT_CANONICAL: DecodeError = DecodeError::Value { field: "identities" };
         if bytes.len() > MAX_BODY_BYTES {
             return Err(DecodeError::TooLong { field: "identities", max: MAX_BODY_BYTES });
         }
@@ -153,12 +154,12 @@ impl IdentitiesBody {
             for _ in 0..reader.count("addresses of a group", MAX_ADDRESSES)? {
                 let address = reader.ip("address of a container")?;
                 if addresses.last().is_some_and(|last| *last >= address) || !all.insert(address) {
-                    return Err(ODD);
+                    return Err(NOT_CANONICAL);
                 }
                 addresses.insert(address);
             }
             if addresses.is_empty() || groups.last_key_value().is_some_and(|(last, _)| *last >= labels) {
-                return Err(ODD);
+                return Err(NOT_CANONICAL);
             }
             groups.insert(labels, addresses);
         }
@@ -199,7 +200,7 @@ pub(super) fn put_labels(out: &mut Vec<u8>, labels: &LabelSet) {
 
 pub(super) fn labels(reader: &mut Reader<'_>) -> Result<LabelSet, DecodeError> {
     let mut labels = LabelSet::new();
-    for _ in 0..reader.count("labels of a group", IN_RECORD.0)? {
+    for _ in 0..reader.count("labels of a group", RECORD_LABEL_LIMITS.0)? {
         let key = reader.name("label key", MAX_NAME_BYTES)?;
         let value = reader.name("label value", MAX_NAME_BYTES)?;
         if labels.last_key_value().is_some_and(|(last, _)| *last >= key) {
@@ -224,14 +225,14 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 /// records, unless they are in the document and a record has space again. All labels must [fit a record](fits_record).
 pub fn place(previous: Vec<IdentitiesBody>, desired: &LabelsByAddress) -> ChunkPlacement<IdentitiesBody> {
     let mut left: Vec<_> = desired.iter().map(|(address, labels)| (*address, Some(labels))).collect();
-    let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    let mut previous_chunks: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
     for (at, mut chunk) in previous.into_iter().take(SHARDS.in_all).enumerate() {
         let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
         let mut stays = |address: &IpAddr, labels: &LabelSet| {
             let Ok(entry) = left.binary_search_by_key(address, |(address, _)| *address) else { return false };
             if left[entry].1.take_if(|desired| *desired == labels).is_none() {
-                homes.entry(*address).or_insert(at);
+                previous_chunks.entry(*address).or_insert(at);
                 return false;
             }
             let record = records.iter_mut().find(|record| record.has_space_for(address, labels));
@@ -246,9 +247,9 @@ pub fn place(previous: Vec<IdentitiesBody>, desired: &LabelsByAddress) -> ChunkP
     let mut left_out = 0;
     for (address, labels) in left.into_iter().filter_map(|(address, labels)| Some((address, labels?))) {
         // Prefer its previous chunk, then one that already has its labels, then any with space.
-        let home = homes.get(&address).copied();
-        let alike = pieces.iter().position(|chunk| chunk.groups.contains_key(labels));
-        let at = home.into_iter().chain(alike).chain(0..pieces.len());
+        let previous_chunk = previous_chunks.get(&address).copied();
+        let with_same_labels = pieces.iter().position(|chunk| chunk.groups.contains_key(labels));
+        let at = previous_chunk.into_iter().chain(with_same_labels).chain(0..pieces.len());
         let at = at.into_iter().find(|at| pieces[*at].has_space_for(&address, labels));
         match at {
             Some(at) => pieces[at].insert(address, labels),

@@ -1,4 +1,5 @@
-//! The query that asks whether an identity is running somewhere, and its answers. All are sealed like an INTRODUCE.
+//! The query by which a host finds out whether another daemon is running with its identity key, and the answers.
+//! All are encrypted like an INTRODUCE, the message of gossip's handshake.
 //!
 //! A query begins with zeros where an INTRODUCE has its sender's key, so older releases discard it.
 
@@ -10,7 +11,7 @@ use crate::gossip::record::Record;
 #[doc(hidden)]
 pub use crate::former_names::gossip_presence::*;
 
-const MARK: [u8; 32] = [0; 32];
+const ZERO_PREFIX: [u8; 32] = [0; 32];
 /// The size of a query that encloses another. The padding keeps its answer from amplifying a replay.
 const PADDED_BYTES: usize = 1100;
 
@@ -32,7 +33,8 @@ impl PresenceQuery {
     #[must_use]
     pub fn unsigned_bytes(&self) -> Vec<u8> {
         let length = self.enclosed.len() as u16;
-        [&MARK[..], &self.identity, &self.boot_epoch.to_be_bytes(), &length.to_be_bytes(), &self.enclosed].concat()
+        [&ZERO_PREFIX[..], &self.identity, &self.boot_epoch.to_be_bytes(), &length.to_be_bytes(), &self.enclosed]
+            .concat()
     }
 
     /// Returns the query's bytes.
@@ -51,7 +53,7 @@ impl PresenceQuery {
     /// # Errors
     /// When the bytes are something else, or too few.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes.strip_prefix(&MARK).ok_or(DecodeError::Value { field: "mark" })?);
+        let mut reader = Reader::new(bytes.strip_prefix(&ZERO_PREFIX).ok_or(DecodeError::Value { field: "mark" })?);
         let identity = reader.array("identity")?;
         let boot_epoch = reader.u64("boot epoch")?;
         let length = reader.u16("enclosed question")?;

@@ -1,4 +1,5 @@
-//! How a host is reached when no direct path exists: the REACH record, and the messages for punching and for joining through a member.
+//! How a host is reached when no direct path exists: the REACH record, and the messages for NAT hole punching
+//! and for joining through a member.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,7 @@ pub use crate::former_names::gossip_reach::*;
 pub const MAX_RELAYS: usize = 3;
 /// The most tokens that an issuer publishes.
 pub const MAX_TOKENS: usize = 100;
-/// The largest half: of a datagram of the join exchange with a certificate.
+/// The largest [`PayloadHalf`]: half of a datagram of the join exchange with a certificate.
 pub const MAX_HALF_BYTES: usize = 1000;
 
 /// The body of a REACH record. Bytes that a newer version adds are ignored.
@@ -106,12 +107,12 @@ impl ReachMessage {
                 out.extend([1, *ttl, endpoints.len().min(MAX_ENDPOINTS) as u8]);
                 endpoints.iter().take(MAX_ENDPOINTS).for_each(|endpoint| put_socket_addr(out, *endpoint));
             }
-            Self::Join(half) | Self::JoinAnswer(half) => {
+            Self::Join(decode_half) | Self::JoinAnswer(decode_half) => {
                 out.push(if matches!(self, Self::Join(_)) { 2 } else { 3 });
-                out.extend_from_slice(&half.ticket.to_be_bytes());
-                out.push(half.is_second.into());
-                out.extend_from_slice(&(half.bytes.len() as u16).to_be_bytes());
-                out.extend_from_slice(&half.bytes);
+                out.extend_from_slice(&decode_half.ticket.to_be_bytes());
+                out.push(decode_half.is_second.into());
+                out.extend_from_slice(&(decode_half.bytes.len() as u16).to_be_bytes());
+                out.extend_from_slice(&decode_half.bytes);
             }
         }
     }
@@ -123,14 +124,14 @@ impl ReachMessage {
                 let endpoints = (0..reader.count("endpoints", MAX_ENDPOINTS)?).map(|_| reader.socket_addr("endpoint"));
                 Ok(Self::Punch { ttl, endpoints: endpoints.collect::<Result<_, _>>()? })
             }
-            2 => half(reader).map(Self::Join),
-            3 => half(reader).map(Self::JoinAnswer),
+            2 => decode_half(reader).map(Self::Join),
+            3 => decode_half(reader).map(Self::JoinAnswer),
             _ => Err(DecodeError::Value { field: "reach message" }),
         }
     }
 }
 
-fn half(reader: &mut Reader<'_>) -> Result<PayloadHalf, DecodeError> {
+fn decode_half(reader: &mut Reader<'_>) -> Result<PayloadHalf, DecodeError> {
     let (ticket, is_second) = (reader.u64("ticket")?, reader.count("half", 1)? == 1);
     let len = usize::from(reader.u16("half's length")?);
     if len > MAX_HALF_BYTES {

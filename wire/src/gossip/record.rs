@@ -27,7 +27,7 @@ impl RecordKind {
     pub const ROUTES: Self = Self(2);
     /// The owner's certificate; the only record by which an unknown owner becomes a member.
     pub const CERTIFICATE: Self = Self(3);
-    /// Trusted authority keys and revoked hosts; the owner is the authority itself.
+    /// Trusted authority keys and revoked hosts; the owner is the authority (the cluster's CA) itself.
     pub const AUTHORITY: Self = Self(4);
     /// Chunks of the cluster's policy text.
     pub const POLICY: Self = Self(5);

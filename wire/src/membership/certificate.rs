@@ -1,4 +1,4 @@
-//! The certificate: what a cluster's authority says about one member.
+//! The certificate: what a cluster's authority (its CA) says about one member.
 //!
 //! A certificate is at most [`MAX_CERTIFICATE_BYTES`] long, including its signature. The authority signs a domain tag,
 //! the cluster id and every byte before the signature.

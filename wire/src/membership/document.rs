@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::former_names::membership_document::*;
 
-const HEAD: &str = "overlay policy ";
+const HEADER_PREFIX: &str = "overlay policy ";
 const VERSION: &str = "1";
 /// The longest text of rules, with comments.
 pub const MAX_RULES_BYTES: usize = 512 * 1024;
@@ -99,7 +99,7 @@ impl PolicyDocument {
     /// # Errors
     /// When the rules or the trial period are too long.
     pub fn emit(&self) -> Result<String, DocumentError> {
-        let mut out = format!("{HEAD}{VERSION}\n");
+        let mut out = format!("{HEADER_PREFIX}{VERSION}\n");
         let made = match self.made {
             RevisionOrigin::Applied => "apply".to_owned(),
             RevisionOrigin::Confirmed(revision) => format!("confirm {revision}"),
@@ -141,13 +141,16 @@ impl PolicyDocument {
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         let (head, body) = text.split_once("\n\n").ok_or(DocumentError::Head("it has no end"))?;
         let mut lines = head.split('\n');
-        let first = lines.next().and_then(|line| line.strip_prefix(HEAD)).ok_or(DocumentError::Head("first line"))?;
+        let first =
+            lines.next().and_then(|line| line.strip_prefix(HEADER_PREFIX)).ok_or(DocumentError::Head("first line"))?;
         if first != VERSION {
             return Err(DocumentError::Version(first.chars().take(16).flat_map(char::escape_debug).collect()));
         }
         let made = lines.next().and_then(parse_made).ok_or(DocumentError::Head("made"))?;
-        let rules_bytes =
-            lines.next().and_then(|line| length(line.strip_prefix("rules ")?)).ok_or(DocumentError::Head("rules"))?;
+        let rules_bytes = lines
+            .next()
+            .and_then(|line| parse_length(line.strip_prefix("rules ")?))
+            .ok_or(DocumentError::Head("rules"))?;
         let trial = lines.next();
         if lines.next().is_some() {
             return Err(DocumentError::Head("a line too many"));
@@ -164,20 +167,20 @@ impl PolicyDocument {
 }
 
 /// Parses a number in canonical form.
-fn number<T: std::str::FromStr + ToString>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|number: &T| number.to_string() == text)
+fn parse_number<T: std::str::FromStr + ToString>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|parse_number: &T| parse_number.to_string() == text)
 }
 
 /// A length, or none.
-fn length(text: &str) -> Option<Option<usize>> {
-    if text == "none" { Some(None) } else { number(text).map(Some) }
+fn parse_length(text: &str) -> Option<Option<usize>> {
+    if text == "none" { Some(None) } else { parse_number(text).map(Some) }
 }
 
 fn parse_made(line: &str) -> Option<RevisionOrigin> {
     match line.strip_prefix("made ")?.split_once(' ') {
         None => (line == "made apply").then_some(RevisionOrigin::Applied),
-        Some(("confirm", revision)) => number(revision).map(RevisionOrigin::Confirmed),
-        Some(("rollback", revision)) => number(revision).map(RevisionOrigin::RolledBack),
+        Some(("confirm", revision)) => parse_number(revision).map(RevisionOrigin::Confirmed),
+        Some(("rollback", revision)) => parse_number(revision).map(RevisionOrigin::RolledBack),
         Some(_) => None,
     }
 }
@@ -186,13 +189,13 @@ fn trial(line: &str, rest: &str) -> Option<PolicyTrial> {
     let words: Vec<&str> = line.strip_prefix("trial ")?.split(' ').collect();
     let (seconds, written, previous) = match words[..] {
         [seconds, written, "none"] if rest.is_empty() => (seconds, written, None),
-        [seconds, written, revision, bytes] if number(bytes) == Some(rest.len()) => {
-            (seconds, written, Some(PreviousPolicy { revision: number(revision)?, rules: rest.to_owned() }))
+        [seconds, written, revision, bytes] if parse_number(bytes) == Some(rest.len()) => {
+            (seconds, written, Some(PreviousPolicy { revision: parse_number(revision)?, rules: rest.to_owned() }))
         }
         _ => return None,
     };
-    let seconds = number(seconds).filter(|seconds| *seconds <= MAX_TRIAL_SECS)?;
-    Some(PolicyTrial { seconds, written: number(written)?, previous })
+    let seconds = parse_number(seconds).filter(|seconds| *seconds <= MAX_TRIAL_SECS)?;
+    Some(PolicyTrial { seconds, written: parse_number(written)?, previous })
 }
 
 #[cfg(test)]

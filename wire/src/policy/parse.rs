@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use super::requests::{METHODS, PATHS, RequestMatcher};
+use super::requests::{EXPECTED_METHODS, EXPECTED_PATHS, RequestMatcher};
 use super::{
     FilterAction, FilterRule, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, RuleOptions, RuleProtocol, Selector, excerpt,
     is_label, is_name,
@@ -273,13 +273,13 @@ fn named(words: &WordReader<'_>, name: &str, expected: &'static str) -> Result<S
 }
 
 fn requests(words: &mut WordReader<'_>) -> Result<RequestMatcher, RuleError> {
-    let word = words.next(METHODS)?;
-    let requests = RequestMatcher::with_methods(word).ok_or_else(|| words.unexpected(word, METHODS))?;
+    let word = words.next(EXPECTED_METHODS)?;
+    let requests = RequestMatcher::with_methods(word).ok_or_else(|| words.unexpected(word, EXPECTED_METHODS))?;
     if !words.rest.clone().next().is_some_and(|word| word.contains('/')) {
         return Ok(requests);
     }
-    let word = words.next(PATHS)?;
-    requests.with_paths(word).ok_or_else(|| words.unexpected(word, PATHS))
+    let word = words.next(EXPECTED_PATHS)?;
+    requests.with_paths(word).ok_or_else(|| words.unexpected(word, EXPECTED_PATHS))
 }
 
 fn options(words: &mut WordReader<'_>, has_tcp_ports: bool) -> Result<RuleOptions, RuleError> {

@@ -1,4 +1,6 @@
 //! A host's recording of flows, as it is saved, and as other hosts and `overlayctl` get it.
+//!
+//! A flow's source and destination are its *ends*. Each end is stored once, and flows refer to it by index.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,7 +40,7 @@ pub enum RecordedEndKind {
     Name,
 }
 
-/// One end of recorded flows, with all that a selector can ask of it.
+/// A source or destination of recorded flows, with every property that a policy's selector can match.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecordedEnd {
     /// Its kind.
@@ -66,10 +68,10 @@ pub struct RecordedEnd {
     /// The aliases through which those names led to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
-    /// A container's further links on this host, each with its network. Together they decide which names it may look up.
+    /// The same container's other links on this host, each with its network. Together they decide which names it may look up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<(IpAddr, String)>,
-    /// Anything else that bears on its flows.
+    /// A special case that affects its flows and that no selector can match, such as an expired DNS answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub circumstance: Option<EndAttribute>,
     /// In the history of a Kubernetes node, the pods that it stands for.
@@ -130,7 +132,7 @@ impl RecordedEnd {
         }
     }
 
-    /// Whether it may stand for several addresses.
+    /// Whether it may stand for several addresses, as the replicas of a container or the servers of a domain do.
     #[must_use]
     pub fn is_one_of_many(&self) -> bool {
         match self.role {
@@ -142,7 +144,7 @@ impl RecordedEnd {
     }
 }
 
-/// What became of a flow.
+/// The outcome of a recorded flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordedOutcome {
@@ -175,7 +177,7 @@ pub struct RecordedFlow {
     pub protocol: u8,
     /// The destination port, or 0.
     pub port: u16,
-    /// What became of it.
+    /// Its outcome.
     pub fate: RecordedOutcome,
     /// Whether it passes without a rule, for each of [`DefaultPolicy::ALL`].
     pub defaults: [bool; 3],

@@ -18,14 +18,14 @@ use super::{FilterAction, FilterRule, RuleOptions, Selector, excerpt};
 /// The most methods of a clause, and the most paths.
 const MAX_LISTED: usize = 32;
 /// The start of the comment that has a published rule.
-const MARKER: &str = "#requests: ";
+const RULE_COMMENT_PREFIX: &str = "#requests: ";
 /// The option `renew`, and its published form. Release 0.5.0 then enforces the rule without it.
 const RENEW: &str = "renew";
 const RENEW_AS_COMMENT: &str = "#+renew";
 /// The name of the rule that older hosts enforce instead.
 const PLACEHOLDER_NAME: &str = "needs-upgrade";
-pub(super) const METHODS: &str = "any, or up to 32 methods in upper case, as in GET,HEAD";
-pub(super) const PATHS: &str =
+pub(super) const EXPECTED_METHODS: &str = "any, or up to 32 methods in upper case, as in GET,HEAD";
+pub(super) const EXPECTED_PATHS: &str =
     "up to 32 paths such as /items,/users/*/name, of letters, digits and -._~:@, where * is one whole segment";
 
 /// The requests that a rule is about.
@@ -49,7 +49,7 @@ impl RequestMatcher {
     pub(super) fn with_methods(word: &str) -> Option<Self> {
         let is_method = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
         // `ANY` would be a method that nobody sends.
-        let methods = if word == "any" { Vec::new() } else { list(word, |it| is_method(it) && it != "ANY")? };
+        let methods = if word == "any" { Vec::new() } else { parse_list(word, |it| is_method(it) && it != "ANY")? };
         Some(Self { methods, paths: Vec::new() })
     }
 
@@ -58,7 +58,7 @@ impl RequestMatcher {
         let is_plain = |it: &str| it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~:@".contains(&byte));
         let is_segment = |it: &str| it == "*" || is_plain(it) && !matches!(it, "" | "." | "..");
         let is_path = |it: &str| it.starts_with('/') && segments(it).all(is_segment);
-        Some(Self { paths: list(word, is_path)?, ..self })
+        Some(Self { paths: parse_list(word, is_path)?, ..self })
     }
 
     /// Whether it covers only some methods.
@@ -95,7 +95,7 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.split_terminator('/').skip(1)
 }
 
-fn list(word: &str, is_valid: impl Fn(&str) -> bool) -> Option<Vec<String>> {
+fn parse_list(word: &str, is_valid: impl Fn(&str) -> bool) -> Option<Vec<String>> {
     let items: Option<Vec<String>> = word.split(',').map(|it| is_valid(it).then(|| it.to_owned())).collect();
     items.filter(|items| items.len() <= MAX_LISTED)
 }
@@ -106,10 +106,10 @@ impl FromStr for RequestMatcher {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let refuse = |found, expected| RequestMatcherError { found: excerpt(found), expected };
         let (methods, paths) = text.trim().split_once(char::is_whitespace).unwrap_or((text.trim(), ""));
-        let requests = Self::with_methods(methods).ok_or_else(|| refuse(methods, METHODS))?;
+        let requests = Self::with_methods(methods).ok_or_else(|| refuse(methods, EXPECTED_METHODS))?;
         match paths.trim_start() {
             "" => Ok(requests),
-            paths => requests.with_paths(paths).ok_or_else(|| refuse(paths, PATHS)),
+            paths => requests.with_paths(paths).ok_or_else(|| refuse(paths, EXPECTED_PATHS)),
         }
     }
 }
@@ -148,7 +148,7 @@ pub struct RequestCheck {
     pub is_audited: bool,
 }
 
-/// The plain rule that an older host gets for a rule about requests. One on audit refuses nothing there either.
+/// The plain rule that an older host gets for a rule about requests. One in audit mode refuses nothing there either.
 fn placeholder(rule: &FilterRule) -> String {
     let action = match (rule.options.audit, rule.action) {
         (false, _) => FilterAction::Reject,
@@ -195,7 +195,9 @@ fn with_renewal_as<'a>(line: &'a str, present: &str, desired: &str) -> Cow<'a, s
 
 /// A line as it was written, from its published form.
 pub(super) fn written_line(line: &str) -> Cow<'_, str> {
-    let parts = line.split_once(MARKER).filter(|(before, rest)| placeholder_for(rest).is_some_and(|it| it == *before));
+    let parts = line
+        .split_once(RULE_COMMENT_PREFIX)
+        .filter(|(before, rest)| placeholder_for(rest).is_some_and(|it| it == *before));
     with_renewal_as(parts.map_or(line, |(_, written)| written), RENEW_AS_COMMENT, RENEW)
 }
 
@@ -204,7 +206,7 @@ pub(super) fn written_line(line: &str) -> Cow<'_, str> {
 pub fn published_text(text: &str) -> String {
     let publish = |line: &str| {
         let line = with_renewal_as(line, RENEW, RENEW_AS_COMMENT);
-        placeholder_for(&line).map_or_else(|| line.to_string(), |it| format!("{it}{MARKER}{line}"))
+        placeholder_for(&line).map_or_else(|| line.to_string(), |it| format!("{it}{RULE_COMMENT_PREFIX}{line}"))
     };
     text.split_inclusive('\n').map(publish).collect()
 }

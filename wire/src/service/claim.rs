@@ -1,5 +1,7 @@
 //! An instance's claim to sites: its names, its path, and the shared settings that it asks for.
 //!
+//! A *claim* is an instance's request to serve a site's name. Its *guards* are the options that restrict access to that name.
+//!
 //! A claim of names alone travels as [`HOSTS_META`]. Any other travels whole in [`SITE_META`], so a host never sees its names without
 //! its guards: not while a part of the metadata is under way, and not with a release that knows only names.
 
@@ -52,7 +54,7 @@ pub struct ClaimOptions {
     /// Whether its names are served only through the overlay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_private: bool,
-    /// Who may open its names. Two lists with nothing in common leave an empty one.
+    /// The allow-list of clients for its names. Two lists with nothing in common leave an empty one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub visitors: Option<BTreeSet<VisitorEntry>>,
     /// The wait for a response's head.

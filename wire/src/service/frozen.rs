@@ -1,4 +1,4 @@
-//! A service's definition as gossip's DEFINITIONS record has it. That format goes by position, so this copy never changes.
+//! A service's definition as gossip's DEFINITIONS record has it. Its fields are encoded by position, so this copy never changes.
 
 use std::net::IpAddr;
 

@@ -41,7 +41,8 @@ impl DefinitionKind {
     pub const SETTINGS: Self = Self(13);
     /// The subnets and labels that a host gets when it is invited under a name.
     pub const HOST: Self = Self(14);
-    /// The guards that labels have left on a name. It has only removals, and each makes the hosts forget those guards.
+    /// The guards (access restrictions) that labels have left on a name.
+    /// It has only removals, and each makes the hosts forget those guards.
     pub const KEPT_GUARDS: Self = Self(15);
     /// A policy that runs beside the active one, and refuses nothing. Its name is empty.
     pub const SHADOW_POLICY: Self = Self(16);
