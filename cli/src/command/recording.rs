@@ -99,6 +99,21 @@ pub(super) struct ClusterRecordings {
     pub(super) summary: String,
 }
 
+impl ClusterRecordings {
+    /// The hosts whose recording was made by 0.5.0.
+    fn hosts_without_lookups(&self) -> impl Iterator<Item = &String> {
+        self.recordings.iter().filter(|it| !it.recorded.coverage.is_detailed).map(|it| &it.host)
+    }
+
+    /// Counts the working flows that would be refused, which decide the exit code.
+    ///
+    /// 0.5.0 did not count a lookup that no connection followed, and its recordings keep that meaning.
+    fn count_breaks(&self, changed: &[ReplayedFlows]) -> usize {
+        let counts_lookups = self.hosts_without_lookups().next().is_none();
+        changed.iter().filter(|it| it.fate.is_wanted() && (counts_lookups || !it.is_lookup())).count()
+    }
+}
+
 /// Fetches the recordings, or with a revision the findings of that shadow policy.
 pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<ClusterRecordings, CliError> {
     let (mut open, mut recordings, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
@@ -281,12 +296,14 @@ fn current_text(context: &mut Context<'_>) -> Result<String, CliError> {
 }
 
 pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> CliResult {
-    let mut fetched = fetch(context, None)?;
-    let judges_queries = RecordedFilter::new(policy).policy().judges_queries();
-    let older = fetched.recordings.iter().filter(|it| judges_queries && !it.recorded.coverage.is_detailed);
-    fetched
-        .gaps
-        .extend(older.map(|it| format!("No full record of {}: release 0.5.0 does not record all lookups", it.host)));
+    let fetched = fetch(context, None)?;
+    let older = first_names(fetched.hosts_without_lookups());
+    if !older.is_empty() && RecordedFilter::new(policy).policy().judges_queries() {
+        context.output.warn(&format!(
+            "release 0.5.0 made the recording on {older} and left out some lookups, so refused ones do not change the exit \
+             code; record again to check them"
+        ));
+    }
 
     let replay = history::replay_all(&fetched.recordings, policy);
     report(context, "policy-try", replay, &fetched, "no recorded flow would be treated differently")
@@ -336,4 +353,31 @@ pub(super) fn report(
         0 if is_known => exit::OK,
         0 => exit::DEGRADED,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_lookup_is_a_break_unless_0_5_made_the_recording() {
+        let refused = |traffic: &str| ReplayedFlows {
+            effect: ChangeEffect::Forbidden,
+            from: "db".to_owned(),
+            to: "domain:pay.example.com".to_owned(),
+            traffic: traffic.to_owned(),
+            fate: RecordedOutcome::Answered,
+            count: 1,
+            why: String::new(),
+        };
+        let breaks = |is_detailed| {
+            let mut recording = HostRecording { host: "h1".to_owned(), recorded: Default::default() };
+            recording.recorded.coverage.is_detailed = is_detailed;
+            let fetched = ClusterRecordings { recordings: vec![recording], gaps: Vec::new(), summary: String::new() };
+            fetched.count_breaks(&[refused("dns"), refused("tcp/443")])
+        };
+
+        assert_eq!(breaks(true), 2);
+        assert_eq!(breaks(false), 1);
+    }
 }

@@ -31,6 +31,14 @@ pub struct ReplayedFlows {
     pub why: String,
 }
 
+impl ReplayedFlows {
+    /// Whether these are DNS queries that no connection followed.
+    #[must_use]
+    pub fn is_lookup(&self) -> bool {
+        self.traffic == QUERY
+    }
+}
+
 /// The outcome of a replay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayReport {
