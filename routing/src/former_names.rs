@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod address_labels {
     pub use crate::address_labels::AddressLabels as Identities;
@@ -78,25 +79,19 @@ impl crate::gossip::Gossip {
     pub fn own_standing(&self) -> crate::gossip::CertificateStatus {
         self.own_certificate_status()
     }
-}
 
-impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
     pub fn identities(&self) -> std::sync::Arc<crate::address_labels::AddressLabels> {
         self.address_labels()
     }
-}
 
-impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
     pub fn wanted_streams(&self) -> &[crate::gossip::StreamTarget] {
         self.desired_streams()
     }
-}
 
-impl crate::gossip::Gossip {
     #[doc(hidden)]
     #[must_use]
     pub fn bypass_route(
@@ -128,9 +123,7 @@ impl crate::policy::PolicyTracker {
     pub fn follow(&mut self, policy: &crate::gossip::ClusterPolicy, unix_now: u64, now: std::time::Instant) -> bool {
         self.sync_from(policy, unix_now, now)
     }
-}
 
-impl crate::policy::PolicyTracker {
     #[doc(hidden)]
     pub fn follow_entry(
         &mut self,
@@ -141,9 +134,7 @@ impl crate::policy::PolicyTracker {
     ) -> bool {
         self.sync_from_entry(policy, entry, now_ms, now)
     }
-}
 
-impl crate::policy::PolicyTracker {
     #[doc(hidden)]
     #[must_use]
     pub fn in_force(&self) -> Option<&crate::policy::PolicyRules> {

@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod capture {
     pub use crate::capture::CaptureFilter as Filter;
@@ -101,16 +102,12 @@ impl crate::Engine {
     pub fn count_no_room(&mut self, segments: u32) {
         self.count_queue_full(segments);
     }
-}
 
-impl crate::Engine {
     #[doc(hidden)]
     pub fn take_sightings(&mut self, now: std::time::Instant) -> Option<crate::policy::FlowEventBatch> {
         self.take_flow_events(now)
     }
-}
 
-impl crate::Engine {
     #[doc(hidden)]
     #[must_use]
     pub fn sightings_due_at(&self) -> Option<std::time::Instant> {
@@ -128,9 +125,7 @@ impl crate::history::FlowObserver {
     ) {
         self.handle_flow_events(batch, pod_policy, now);
     }
-}
 
-impl crate::history::FlowObserver {
     #[doc(hidden)]
     pub fn poll_wanted(&mut self, now: std::time::Instant) -> Vec<std::net::IpAddr> {
         self.poll_pod_queries(now)
@@ -183,9 +178,7 @@ impl crate::CompiledPolicy {
     pub fn with_gates(self, pod_policy: Option<std::sync::Arc<crate::policy::pod_policy::CompiledPodPolicy>>) -> Self {
         self.with_pod_policy(pod_policy)
     }
-}
 
-impl crate::CompiledPolicy {
     #[doc(hidden)]
     #[must_use]
     pub fn gates(&self) -> Option<&std::sync::Arc<crate::policy::pod_policy::CompiledPodPolicy>> {
@@ -203,9 +196,7 @@ impl crate::policy::pod_policy::NetworkPolicySet {
     ) -> String {
         self.describe_rule(direction, rule)
     }
-}
 
-impl crate::policy::pod_policy::NetworkPolicySet {
     #[doc(hidden)]
     #[must_use]
     pub fn denial_words(
@@ -215,9 +206,7 @@ impl crate::policy::pod_policy::NetworkPolicySet {
     ) -> String {
         self.describe_denial(direction, source)
     }
-}
 
-impl crate::policy::pod_policy::NetworkPolicySet {
     #[doc(hidden)]
     #[must_use]
     pub fn ruling_words(
@@ -239,6 +228,18 @@ impl crate::policy::pod_policy::CompiledPodPolicy {
     ) -> Vec<String> {
         self.describe_verdicts(tuple, verdicts)
     }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_occupant(&self, address: std::net::IpAddr) -> bool {
+        self.awaits_pod(address)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limits_requests(&self) -> bool {
+        self.has_request_rules()
+    }
 }
 
 impl crate::policy::pod_policy::PodVerdicts {
@@ -248,22 +249,6 @@ impl crate::policy::pod_policy::PodVerdicts {
     ) -> impl Iterator<Item = (overlay_wire::kubernetes::policy::PolicyDirection, crate::policy::pod_policy::PodVerdict)>
     {
         self.by_direction()
-    }
-}
-
-impl crate::policy::pod_policy::CompiledPodPolicy {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn awaits_occupant(&self, address: std::net::IpAddr) -> bool {
-        self.awaits_pod(address)
-    }
-}
-
-impl crate::policy::pod_policy::CompiledPodPolicy {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn limits_requests(&self) -> bool {
-        self.has_request_rules()
     }
 }
 

@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod coordinator {
     pub use crate::coordinator::{
@@ -75,9 +76,7 @@ impl crate::Director {
     pub fn end_turn(&mut self, began: std::time::Instant, took: std::time::Duration) {
         self.end_iteration(began, took);
     }
-}
 
-impl crate::Director {
     #[doc(hidden)]
     pub fn poll_chore(&mut self, now: std::time::Instant) -> Option<crate::TimedTask> {
         self.poll_timed_task(now)
@@ -99,6 +98,6 @@ impl crate::sites::SiteInputs {
         gossip_inputs: &'a crate::sites::GossipInputs,
         now_ms: u64,
     ) -> crate::sites::SiteContext<'a> {
-        Self::site_context(gossip_inputs, now_ms)
+        self.site_context(gossip_inputs, now_ms)
     }
 }

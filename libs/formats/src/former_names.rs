@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod objects {
     pub use crate::objects::{
@@ -21,9 +22,7 @@ impl crate::ruleset::NftTable<'_> {
     pub fn fates(&self, chain: &str, packet: &crate::ruleset::PacketPattern<'_>) -> crate::ruleset::PossibleVerdicts {
         self.udp_verdicts(chain, packet)
     }
-}
 
-impl crate::ruleset::NftTable<'_> {
     #[doc(hidden)]
     #[must_use]
     pub fn tcp_fates(

@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod aes {
     pub use crate::aes::{

@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod attachment {
     pub use crate::attachment::{LocalAttachment as Resident, LocalAttachments as Residents};
@@ -86,7 +87,7 @@ pub(crate) mod uplinks {
 impl crate::lease::Lease {
     #[doc(hidden)]
     #[must_use]
-    pub fn holder(&self, now: SystemTime) -> crate::ipam::IpamOwner {
+    pub fn holder(&self, now: std::time::SystemTime) -> crate::ipam::IpamOwner {
         self.ipam_owner(now)
     }
 }
@@ -97,9 +98,7 @@ impl crate::Plumber {
     pub fn residents(&self) -> crate::attachment::LocalAttachments {
         self.local_attachments()
     }
-}
 
-impl crate::Plumber {
     #[doc(hidden)]
     #[must_use]
     pub fn entrance(
@@ -109,17 +108,13 @@ impl crate::Plumber {
     ) -> Option<crate::tables::external_ports::ExternalPortTarget> {
         self.external_port_target(protocol, to)
     }
-}
 
-impl crate::Plumber {
     #[doc(hidden)]
     #[must_use]
     pub fn entrances(&self) -> std::sync::Arc<crate::tables::external_ports::ExternalPorts> {
         self.external_ports()
     }
-}
 
-impl crate::Plumber {
     #[doc(hidden)]
     #[must_use]
     pub fn openings(&self) -> overlay_dataplane::PublishedPortTable {
@@ -139,9 +134,7 @@ impl crate::ports::PortStore {
     ) -> Option<&overlay_control::api::PublishedPort> {
         self.conflicting_port(host_ip, ipv4, protocol, number)
     }
-}
 
-impl crate::ports::PortStore {
     #[doc(hidden)]
     #[must_use]
     pub fn openings(&self, config: &crate::PlumbingConfig) -> overlay_dataplane::PublishedPortTable {
@@ -152,15 +145,13 @@ impl crate::ports::PortStore {
 impl crate::PlumbingHandle {
     #[doc(hidden)]
     #[must_use]
-    pub fn openings(&self) -> watched::Receiver<crate::HostBoundary> {
+    pub fn openings(&self) -> tokio::sync::watch::Receiver<crate::HostBoundary> {
         self.host_boundary()
     }
-}
 
-impl crate::PlumbingHandle {
     #[doc(hidden)]
     #[must_use]
-    pub fn residents(&self) -> watched::Receiver<crate::attachment::LocalAttachments> {
+    pub fn residents(&self) -> tokio::sync::watch::Receiver<crate::attachment::LocalAttachments> {
         self.local_attachments()
     }
 }

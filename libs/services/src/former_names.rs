@@ -1,4 +1,5 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+//! A method keeps its old name as a wrapper.
 
 pub(crate) mod assembly {
     pub use crate::assembly::{CatalogueAssembler as Assembler, CatalogueInput as Input};
@@ -79,9 +80,7 @@ impl crate::kubernetes::TableReceiver {
     ) -> Result<(), crate::kubernetes::ReceiveError> {
         self.handle_chunk(position, changes)
     }
-}
 
-impl crate::kubernetes::TableReceiver {
     #[doc(hidden)]
     pub fn handle_last_piece(
         &mut self,
