@@ -81,7 +81,7 @@ impl Context<'_> {
     }
 
     /// Whether the daemon is the one that this machine's engines use.
-    fn serves_engines(&self) -> bool {
+    fn uses_default_socket(&self) -> bool {
         self.socket.as_os_str() == overlay_config::defaults::SOCKET
     }
 

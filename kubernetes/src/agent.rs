@@ -49,7 +49,7 @@ pub(crate) async fn run(settings: EnvSettings) -> Result<(), ApiError> {
     };
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || {
-        readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
+        readiness::check_has_tables(&state.daemon.borrow(), &state.problems.all())?;
         state.outage.lock().clone().map_or(Ok(()), Err)?;
         state.rollout.readiness().and(list.lock().clone())
     };

@@ -53,27 +53,27 @@ impl FromStr for HostPort {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (place, protocol) = match text.split_once('/') {
-            Some((place, protocol)) => (
-                place,
+        let (address_and_port, protocol) = match text.split_once('/') {
+            Some((address_and_port, protocol)) => (
+                address_and_port,
                 Some(protocol.parse().map_err(|error: overlay_control::api::UnknownProtocol| error.to_string())?),
             ),
             None => (text, None),
         };
-        if let Ok(port) = place.parse() {
+        if let Ok(port) = address_and_port.parse() {
             return Ok(Self { ip: None, port, protocol });
         }
-        match place.parse::<SocketAddr>() {
+        match address_and_port.parse::<SocketAddr>() {
             Ok(address) => Ok(Self { ip: Some(address.ip()), port: address.port(), protocol }),
-            Err(_) => Err(in_dockers_form(place, protocol)
+            Err(_) => Err(docker_syntax_hint(address_and_port, protocol)
                 .unwrap_or_else(|| "expected PORT, ADDRESS:PORT or [ADDRESS]:PORT, then /tcp or /udp".into())),
         }
     }
 }
 
 /// The advice for `[ADDRESS:]PORT:PORT`, which is how Docker's `-p` is written.
-fn in_dockers_form(place: &str, protocol: Option<PortProtocol>) -> Option<String> {
-    let (outer, inner) = place.rsplit_once(':')?;
+fn docker_syntax_hint(address_and_port: &str, protocol: Option<PortProtocol>) -> Option<String> {
+    let (outer, inner) = address_and_port.rsplit_once(':')?;
     let inner: u16 = inner.parse().ok()?;
     let protocol = protocol.map(|protocol| format!("/{protocol}")).unwrap_or_default();
     (outer.parse::<u16>().is_ok() || outer.parse::<SocketAddr>().is_ok()).then(|| {

@@ -23,7 +23,7 @@ pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
 pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> CliResult {
     context.client()?.set_timeout(TIMEOUT)?;
     let mut findings = context.call(call::Doctor { mode, peer })?;
-    if context.serves_engines() {
+    if context.uses_default_socket() {
         findings.extend(overlay_plugins::podman::check_labels());
     }
     if mode != DoctorMode::Undo {

@@ -68,7 +68,7 @@ pub(crate) fn run(context: &mut Context<'_>, check: HealthExitCode, view: Status
 
 /// Adds what the confined daemon cannot see of its machine.
 fn add_local_findings(context: &Context<'_>, status: &mut Status) {
-    if context.serves_engines() {
+    if context.uses_default_socket() {
         status.problems.iter_mut().for_each(systemd::explain);
     }
 

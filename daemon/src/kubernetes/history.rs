@@ -1,4 +1,11 @@
-//! Passes the workers' flow events to `flow watch`, a recording and a node's history, writes its audit log, and asks for the pods that it lacks.
+//! Drains the workers' flow events and the containers' DNS query events, and passes them to their consumers:
+//!
+//! - `flow watch`, the log of recent flows and drops. It also gets the refused DNS queries.
+//! - The recorder, which saves flows and DNS queries only if somebody has asked for a recording or a shadow policy.
+//! - The flow history of a Kubernetes node: the last hour of flows, with the pods at both ends.
+//!
+//! The task also logs connections that passed only because a network policy is in audit mode, and asks other nodes
+//! about pods that appear in flows but are unknown here.
 //!
 //! The work is done on a blocking thread, because the director shares its thread with every task.
 
@@ -14,7 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
-use crate::discovery::names::LookupQueue;
+use crate::discovery::names::DnsQueryEventQueue;
 use crate::flow_watch::{FlowRecorder, FlowWatcher};
 use crate::health::events::EventLog;
 use crate::process::clock::aligned_tick;
@@ -35,12 +42,12 @@ pub(crate) struct FlowHistory {
     observer: Mutex<Option<FlowObserver>>,
     /// The observer's count of audited flows, by direction.
     audited: [AtomicU64; 2],
-    /// Held during a dry run, which copies the history and compiles all policies twice.
+    /// Held during a dry run of network policies, which copies the history and compiles all policies twice.
     pub(crate) dry_run_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl FlowHistory {
-    /// How many new connections passed only because a policy is on audit, at egress and at ingress.
+    /// How many new connections passed only because a policy is in audit mode, at egress and at ingress.
     pub(crate) fn audited(&self) -> [u64; 2] {
         self.audited.each_ref().map(|count| count.load(Relaxed))
     }
@@ -55,7 +62,8 @@ pub(crate) struct HistoryTask {
     pub(crate) events: EventLog,
     pub(crate) flow_watch: Arc<FlowWatcher>,
     pub(crate) history: Arc<FlowHistory>,
-    pub(crate) lookups: Arc<LookupQueue>,
+    /// Refused DNS queries, and answered ones too while a recording runs.
+    pub(crate) lookups: Arc<DnsQueryEventQueue>,
     pub(crate) recorder: Arc<FlowRecorder>,
     pub(crate) packet_path: Arc<PacketPath>,
 }
@@ -79,6 +87,7 @@ impl HistoryTask {
             had_pod_policy = has_pod_policy;
             has_flow_events = tokio::select! {
                 _ = stop.changed() => return,
+                // `sightings` holds the flow events that the workers have reported.
                 () = self.packet_path.shared.sightings.arrival() => true,
                 // The pause keeps a flood of refused queries from taking a thread.
                 () = async { self.lookups.arrival.notified().await; sleep(FLOW_EVENT_DELAY).await } => true,
@@ -112,10 +121,10 @@ impl HistoryTask {
         let PacketPath { shared, conntrack, .. } = &*self.packet_path;
         let mut observer = self.history.observer.lock();
         let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
-        let (lookups, lost_lookups) = self.lookups.take();
+        let (dns_queries, lost_dns_queries) = self.lookups.take();
         self.flow_watch.record(&batches, lost, &snapshot.tables);
-        self.flow_watch.record_refusals(&lookups, &snapshot.tables);
-        self.recorder.handle_flow_events(&batches, lost + lost_lookups, &lookups);
+        self.flow_watch.record_refusals(&dns_queries, &snapshot.tables);
+        self.recorder.handle_flow_events(&batches, lost + lost_dns_queries, &dns_queries);
         let Some(pod_policy) = snapshot.tables.policy.pod_policy() else {
             *observer = None;
             return false;

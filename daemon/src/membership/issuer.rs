@@ -257,13 +257,13 @@ impl IssuerTask {
     }
 
     /// The issuer, if it has the authority's newest key, so that its signatures outlast a rotation.
-    fn signer(&self) -> Result<&Issuer, ApiError> {
+    fn issuer_with_newest_key(&self) -> Result<&Issuer, ApiError> {
         let issuer = self.trusted_issuer()?;
-        if issuer.is_followed(&self.held_keys()) { Err(new_key_missing()) } else { Ok(issuer) }
+        if issuer.is_followed(&self.ca_keys_in_use()) { Err(new_key_missing()) } else { Ok(issuer) }
     }
 
     /// The trusted keys that some member issues with. A new key that was lost with its host drops out once that host is forgotten.
-    fn held_keys(&self) -> Vec<IdentityPublic> {
+    fn ca_keys_in_use(&self) -> Vec<IdentityPublic> {
         let view = self.gossip_view.view.load();
         let is_held = |key: &IdentityPublic| {
             view.members.iter().any(|member| match &member.authority {
@@ -314,10 +314,10 @@ impl IssuerTask {
     }
 
     /// The tokens that still admit hosts.
-    fn open_tokens(&self) -> Vec<TokenId> {
+    fn usable_tokens(&self) -> Vec<TokenId> {
         self.issuer
             .as_ref()
-            .map(|issuer| token_ends::open_tokens(&issuer.tokens(), self.token_time()))
+            .map(|issuer| token_ends::usable_tokens(&issuer.tokens(), self.token_time()))
             .unwrap_or_default()
     }
 
@@ -327,7 +327,7 @@ impl IssuerTask {
         }
         let Some(own) = self.member_state.certificate() else { return };
         let (names, endpoints) = (self.names(), self.endpoints());
-        let (revoked, trusted) = (self.member_state.revoked.load_full(), self.held_keys());
+        let (revoked, trusted) = (self.member_state.revoked.load_full(), self.ca_keys_in_use());
         let mut nonce = [0; 24];
         OsRng.fill_bytes(&mut nonce);
         let context = JoinContext {
@@ -348,7 +348,7 @@ impl IssuerTask {
             JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a join request is ignored"),
             JoinDecision::Answer { datagram, refusal, certificate } => {
                 if let Some(refusal) = refusal {
-                    let cause = self.signer().map_or_else(|error| error.why, |_| refusal.to_string());
+                    let cause = self.issuer_with_newest_key().map_or_else(|error| error.why, |_| refusal.to_string());
                     self.events.warn("join-refused", Some(&from.to_string()), cause);
                 }
                 self.send_to_director(MembershipChange::AnswerJoin(from, datagram, certificate)).await;
@@ -388,7 +388,7 @@ impl IssuerTask {
     }
 
     async fn renew(&mut self, host: HostId, nonce: u64, held: &SignedCertificate) -> Result<(), ApiError> {
-        let pending = self.signer()?.renew(held, unix_now()).map_err(|error| refused(&error))?;
+        let pending = self.issuer_with_newest_key()?.renew(held, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
         self.events.info("certificate-renewed", Some(&held.certificate.name), "the member asked for it");
         self.send_to_director(MembershipChange::AnswerCertificate { host, nonce, certificate: Box::new(certificate) })
@@ -398,7 +398,7 @@ impl IssuerTask {
 
     async fn renew_own(&mut self) -> Result<(), ApiError> {
         let own = self.member_state.certificate().ok_or_else(not_issuer)?;
-        let pending = self.signer()?.renew(&own, unix_now()).map_err(|error| refused(&error))?;
+        let pending = self.issuer_with_newest_key()?.renew(&own, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
         self.send_to_director(MembershipChange::OwnCertificate(Box::new(certificate))).await;
         Ok(())
@@ -423,7 +423,10 @@ impl IssuerTask {
             return Ok(());
         }
         self.check_clock_trusted()?;
-        let pending = self.signer()?.regrant(&held, prefix, action, unix_now()).map_err(|error| refused(&error))?;
+        let pending = self
+            .issuer_with_newest_key()?
+            .regrant(&held, prefix, action, unix_now())
+            .map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         let kind = match action {
             GrantAction::Give => "route-granted",
@@ -446,7 +449,7 @@ impl IssuerTask {
         }
         self.check_clock_trusted()?;
         let pending = self
-            .signer()?
+            .issuer_with_newest_key()?
             .renew_with(&held, MemberRights::NAME_GRANTED, unix_now())
             .map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
@@ -467,7 +470,7 @@ impl IssuerTask {
             )
         });
         let issuer = held.as_ref().filter(|held| held.certificate.rights.contains(MemberRights::ISSUER));
-        let its_tokens = issuer.map(|held| token_ends::ended_issuer(&held.certificate.name));
+        let its_tokens = issuer.map(|held| token_ends::ended_issuer_note(&held.certificate.name));
         let name = match held {
             Some(held) => format!("{} ({host})", held.certificate.name),
             None => host.to_string(),
@@ -504,7 +507,7 @@ impl IssuerTask {
             IssuerRequest::Tokens => {
                 let mut tokens = self.issuer()?.tokens();
                 // An issuer without the newest key refuses them all.
-                let is_outdated = self.signer().is_err();
+                let is_outdated = self.issuer_with_newest_key().is_err();
                 tokens.iter_mut().for_each(|token| token.is_revoked |= is_outdated);
                 let tokens = tokens.iter().map(|token| token_info(token, self.token_time())).collect();
                 Ok(Response::Membership(MembershipResponse::Tokens(tokens)))
@@ -561,7 +564,7 @@ impl IssuerTask {
 
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
         self.update_issuer();
-        let issuer = self.signer()?;
+        let issuer = self.issuer_with_newest_key()?;
         self.check_clock_trusted()?;
         let (mut endpoints, mut helpers) = (self.endpoints(), self.gossip_view.join_helpers());
         helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));

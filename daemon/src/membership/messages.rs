@@ -33,8 +33,8 @@ pub(crate) struct IssuerView {
 }
 
 impl IssuerView {
-    pub(crate) fn open_tokens(&self, unix_now: u64) -> Vec<overlay_wire::membership::TokenId> {
-        token_ends::open_tokens(&self.tokens, unix_now)
+    pub(crate) fn usable_tokens(&self, unix_now: u64) -> Vec<overlay_wire::membership::TokenId> {
+        token_ends::usable_tokens(&self.tokens, unix_now)
     }
 
     pub(crate) fn token_warnings(&self, unix_now: u64) -> Vec<Problem> {

@@ -36,4 +36,4 @@ pub(crate) use saved::{EncodedBytes, SavedMemberEndpoints, SavedMembership};
 pub(crate) use saver::{keep, save_epoch};
 pub(crate) use state::MembershipState;
 pub(crate) use store::MembershipStore;
-pub(crate) use token_ends::{ended_issuer, ended_tokens};
+pub(crate) use token_ends::{ended_issuer_note, ended_tokens_note};

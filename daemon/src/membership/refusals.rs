@@ -119,7 +119,7 @@ pub(super) fn retired() -> ApiError {
     )
 }
 
-pub(super) fn imported_by(name: &str) -> ApiError {
+pub(super) fn already_imported_error(name: &str) -> ApiError {
     ApiError::new(
         Code::Conflict,
         format!("{name} has already imported this backup"),

@@ -7,19 +7,19 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::TokenId;
 
 /// Returns the tokens that still admit hosts. Those of Kubernetes nodes are made again by themselves.
-pub(super) fn open_tokens(tokens: &[TokenView], unix_now: u64) -> Vec<TokenId> {
+pub(super) fn usable_tokens(tokens: &[TokenView], unix_now: u64) -> Vec<TokenId> {
     let open = tokens.iter().filter(|token| !token.is_revoked && token.uses_left > 0 && unix_now < token.expires);
     open.filter(|token| !token.request.labels.contains_key(NODE_LABEL)).map(|token| token.id).collect()
 }
 
 /// Returns the note of a command that has ended these tokens.
-pub(crate) fn ended_tokens(ids: &[TokenId]) -> Option<String> {
+pub(crate) fn ended_tokens_note(ids: &[TokenId]) -> Option<String> {
     let ids = first_names(ids.iter().map(ToString::to_string));
     (!ids.is_empty()).then(|| format!("these tokens admit no more hosts: {ids}; replace them with `overlayctl invite`"))
 }
 
 /// Returns the note of a command that has ended another host's time as an issuer. Only that host knew its tokens.
-pub(crate) fn ended_issuer(name: &str) -> String {
+pub(crate) fn ended_issuer_note(name: &str) -> String {
     format!("tokens that were made on {name} admit no more hosts")
 }
 

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange};
 use crate::membership::NamedHosts;
 use crate::membership::{
-    IssuerRequest, IssuerWork, MembershipState, UnrenewedPolicy, decode_export, ended_tokens, issuer_state,
+    IssuerRequest, IssuerWork, MembershipState, UnrenewedPolicy, decode_export, ended_tokens_note, issuer_state,
 };
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
@@ -171,7 +171,11 @@ impl MembershipRequests {
         outcome?;
         let mut notes = vec![format!("{} has left {}", config.node.name, config.overlay.cluster)];
         notes.extend(
-            self.member_state.issuer.load().as_ref().and_then(|issuer| ended_tokens(&issuer.open_tokens(unix_now()))),
+            self.member_state
+                .issuer
+                .load()
+                .as_ref()
+                .and_then(|issuer| ended_tokens_note(&issuer.usable_tokens(unix_now()))),
         );
         Ok(done(true, notes))
     }

@@ -99,7 +99,8 @@ pub(crate) struct PacketTracer {
 impl PacketTracer {
     pub(super) async fn trace(&self, request: &TraceRequest) -> Result<Response, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
-        for labels in [&request.from, &request.to].map(|word| self.directory().unknown_pod(word)).into_iter().flatten()
+        for labels in
+            [&request.from, &request.to].map(|word| self.directory().labels_of_unknown_pod(word)).into_iter().flatten()
         {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }

@@ -97,7 +97,7 @@ pub(super) fn plan(
 
 /// The interface's own values may be repeated, not changed.
 fn interface(set: &SetOperation, present: &InterfaceState) -> Result<(), UapiRefusal> {
-    let whole = set.is_whole();
+    let whole = set.is_full_config();
     if let Some(key) = &set.private_key {
         let unnamed = whole && **key == [0; 32];
         if !unnamed && WireguardKeyPair::from_secret(**key).public() != present.public_key {
@@ -164,7 +164,7 @@ impl SetPlanner<'_> {
 
     /// Refuses any actual change to a member or a peer of the configuration file.
     fn read_only_peers(&self, change: &PeerChange, read_only_peers: &ReadOnlyPeer) -> Result<(), UapiRefusal> {
-        if change.remove && self.set.is_whole() {
+        if change.remove && self.set.is_full_config() {
             return Ok(());
         }
         let preshared = || read_only_peers.preshared_key_file.as_deref().and_then(self.read);

@@ -35,7 +35,7 @@ pub(super) struct SetOperation {
 impl SetOperation {
     /// Whether the interface is described whole, as `wg setconf` and `wg syncconf` do: they give zero for each value that
     /// their file does not name.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_full_config(&self) -> bool {
         self.private_key.is_some() && self.listen_port.is_some() && self.fwmark.is_some()
     }
 }
@@ -112,7 +112,7 @@ impl UapiRequest {
                 let mut set = SetOperation::default();
                 for (line, text) in lines {
                     let (key, value) = text.split_once('=').ok_or(UapiParseError::Line { line })?;
-                    set.take(line, key, value)?;
+                    set.parse_line(line, key, value)?;
                 }
                 Ok(Self::Set(Box::new(set)))
             }
@@ -122,7 +122,7 @@ impl UapiRequest {
 }
 
 impl SetOperation {
-    fn take(&mut self, line: usize, key: &str, value: &str) -> Result<(), UapiParseError> {
+    fn parse_line(&mut self, line: usize, key: &str, value: &str) -> Result<(), UapiParseError> {
         let bad = UapiParseError::Value { line };
         if key == "public_key" {
             let public_key = *key_of(value).ok_or(bad)?;

@@ -91,7 +91,7 @@ fn set_with_every_key_parses() {
         k = hex(&OWN)
     );
     let set = set(&text);
-    assert!(set.is_whole() && set.replace_peers);
+    assert!(set.is_full_config() && set.replace_peers);
     assert_eq!((set.listen_port, set.fwmark), (Some(1), Some(2)));
     assert_eq!(set.private_key.as_deref(), Some(&OWN));
     let [first, second] = &set.peers[..] else { panic!("{} peers", set.peers.len()) };

@@ -171,7 +171,7 @@ impl HealthPortManager<'_> {
 
     fn refresh_health(&mut self) {
         let mut health = self.health.lock();
-        health.has_tables = readiness::has_tables(&self.state.daemon.borrow(), &[]).is_ok();
+        health.has_tables = readiness::check_has_tables(&self.state.daemon.borrow(), &[]).is_ok();
         let store = self.state.store.lock();
         if store.is_complete() && self.revision.replace(store.revision()) != Some(store.revision()) {
             health.checks = store.health_checks();

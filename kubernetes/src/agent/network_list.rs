@@ -23,7 +23,7 @@ pub(super) async fn run(state: &AgentState, outcome: &Mutex<Result<(), ApiError>
     let mut answers = state.daemon.subscribe();
     loop {
         // It fails only when the state is gone, and that outlives this task.
-        let _ = answers.wait_for(|answer| readiness::has_tables(answer, &[]).is_ok()).await;
+        let _ = answers.wait_for(|answer| readiness::check_has_tables(answer, &[]).is_ok()).await;
         // overlayd may load saved tables before the agent knows of a migration. The agent sends its own only once it knows.
         let is_informed = matches!(&*answers.borrow(), Some(Ok(status)) if status.position.is_some());
         // A slow disk must not hold up the tables.

@@ -23,9 +23,10 @@ const ANSWER_BYTES: u64 = 1 << 16;
 /// Where to look when the agent has nothing more specific to say.
 const SEE_LOG: &str = "see `kubectl -n overlay-system logs POD -c agent` for the overlayd pod of this node";
 
-/// Whether overlayd is a member and has tables, and why not.
-pub(super) fn has_tables(answer: &DaemonAnswer, problems: &[Problem]) -> Result<(), ApiError> {
+/// Checks that overlayd is a member and has tables. The error says why it is not ready.
+pub(super) fn check_has_tables(answer: &DaemonAnswer, problems: &[Problem]) -> Result<(), ApiError> {
     let (what, cause) = match answer {
+        // `position` identifies the last message that overlayd applied since it started.
         Some(Ok(status)) if status.position.is_some() || status.services > 0 => return Ok(()),
         Some(Err(error)) if error.code == Code::NotMember.name() => {
             ("this node has not joined the overlay yet", ProblemCode::KubernetesJoin)
@@ -118,8 +119,8 @@ mod tests {
         let [code, what, why, next] = ["KUBERNETES_API", "it is away", "refused", "look"].map(str::to_owned);
         let problems = [Problem { code, what, why, next }];
         let answer = |services| Some(Ok(KubernetesStatus { services, ..KubernetesStatus::default() }));
-        assert_eq!(has_tables(&answer(2), &problems), Ok(()));
-        assert_eq!(has_tables(&answer(0), &problems).unwrap_err().why, "it is away: refused");
+        assert_eq!(check_has_tables(&answer(2), &problems), Ok(()));
+        assert_eq!(check_has_tables(&answer(0), &problems).unwrap_err().why, "it is away: refused");
     }
 
     #[tokio::test]

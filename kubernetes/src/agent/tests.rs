@@ -66,7 +66,7 @@ impl Bed {
     }
 
     fn is_ready(&self) -> bool {
-        readiness::has_tables(&self.state.daemon.borrow(), &[]).is_ok()
+        readiness::check_has_tables(&self.state.daemon.borrow(), &[]).is_ok()
     }
 }
 

@@ -1,4 +1,6 @@
 //! Findings about the cluster's objects: for `status` in a few lines, and for events object by object.
+//!
+//! A finding is a diagnostic together with its object. Users see it as a [`Problem`].
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use overlay_control::ProblemCode;
@@ -10,7 +12,7 @@ use super::reduce::ObjectRecord;
 /// How many diagnostics `status` shows one by one.
 const SHOWN_DIAGNOSTICS: usize = 10;
 /// How many findings are kept for events. The rest are only counted.
-const KEPT: usize = 250;
+const MAX_KEPT_FINDINGS: usize = 250;
 
 /// The objects that are not active as they were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,19 +53,19 @@ impl ObjectFindings {
         kind: VersionKind,
         key: &str,
         record: &ObjectRecord<T>,
-        others: Vec<ObjectDiagnostic>,
+        conflicts: Vec<ObjectDiagnostic>,
     ) {
         record
             .diagnostics
             .iter()
-            .chain(&others)
+            .chain(&conflicts)
             .for_each(|diagnostic| self.add(kind, key, record.uid.as_deref(), diagnostic));
     }
 
     /// Adds one diagnostic for an object.
     pub(crate) fn add(&mut self, kind: VersionKind, key: &str, uid: Option<&str>, diagnostic: &ObjectDiagnostic) {
         self.diagnostic_count += 1;
-        if self.diagnostics.len() < KEPT {
+        if self.diagnostics.len() < MAX_KEPT_FINDINGS {
             let object = FindingSubject { kind, key: key.to_owned(), uid: uid.map(str::to_owned) };
             self.diagnostics.push((object, diagnostic.problem(kind.1, key)));
         }

@@ -57,7 +57,7 @@ pub(super) fn next_step(context: &Context<'_>) -> &'static str {
         ),
         ("/run/containerd/containerd.sock", "`overlayctl plugin cni install` connects containerd"),
     ];
-    let found = steps.into_iter().find(|(path, _)| context.serves_engines() && Path::new(path).exists());
+    let found = steps.into_iter().find(|(path, _)| context.uses_default_socket() && Path::new(path).exists());
     found.map_or("`overlayctl endpoint add` attaches a container", |(_, step)| step)
 }
 

@@ -41,7 +41,7 @@ pub(super) struct ScratchServer {
 
 /// The engines on this machine that put containers on this daemon's overlay.
 pub(crate) fn connected_engines(context: &Context<'_>) -> Vec<ContainerEngine> {
-    if !context.serves_engines() {
+    if !context.uses_default_socket() {
         return Vec::new();
     }
 

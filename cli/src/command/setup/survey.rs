@@ -67,7 +67,7 @@ impl HostSurvey {
         };
         survey.kubernetes = engines::sign_of_kubernetes();
 
-        if !request.args.steps.no_engines && context.serves_engines() {
+        if !request.args.steps.no_engines && context.uses_default_socket() {
             let dns_servers = survey.member.as_ref().map(|member| member.dns_servers.as_slice());
             survey.engines = Some(InstalledEngines::survey(context, dns_servers)?);
         }

@@ -25,7 +25,7 @@ const DRIVER: &str = "overlayd";
 
 /// The problems of all engines on this machine. There are none for a daemon at another socket.
 pub(in crate::command) fn problems(context: &Context<'_>) -> Vec<Problem> {
-    if !context.serves_engines() {
+    if !context.uses_default_socket() {
         return Vec::new();
     }
     [docker(), podman(), cni(context)].into_iter().flatten().collect()

@@ -1,4 +1,4 @@
-//! The queries of containers that `flow watch` and a recording want to know of.
+//! Queues containers' DNS queries for `flow watch` and recordings: refused ones, and answered ones during a recording.
 
 use std::net::IpAddr;
 
@@ -22,13 +22,13 @@ pub(crate) struct LookupEvent {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LookupQueue {
+pub(crate) struct DnsQueryEventQueue {
     /// With the number of those that found no room.
     waiting: Mutex<(Vec<LookupEvent>, u64)>,
     pub(crate) arrival: Notify,
 }
 
-impl LookupQueue {
+impl DnsQueryEventQueue {
     pub(super) fn note(&self, lookup: LookupEvent) {
         let (waiting, missed) = &mut *self.waiting.lock();
         if waiting.len() < MAX_WAITING {

@@ -35,7 +35,7 @@ use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use external::refusal_text;
 pub(crate) use internal_clients::InternalClients;
-pub(crate) use lookups::{LookupEvent, LookupQueue};
+pub(crate) use lookups::{DnsQueryEventQueue, LookupEvent};
 pub(crate) use moves::MoveReporter;
 pub(crate) use own_lookups::OwnLookups;
 pub use state::NameState;
@@ -63,7 +63,7 @@ pub(crate) struct NameParts {
     pub(crate) zone: Arc<ArcSwap<DnsZone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
-    pub(crate) lookups: Arc<LookupQueue>,
+    pub(crate) lookups: Arc<DnsQueryEventQueue>,
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
     /// Clients whose queries are never forwarded.

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use overlay_services::DnsZone;
 
-use crate::discovery::names::{DnsUpstreams, LookupQueue, NameCounters};
+use crate::discovery::names::{DnsQueryEventQueue, DnsUpstreams, NameCounters};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub struct NameState {
     pub(crate) zone: Arc<ArcSwap<DnsZone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
-    pub(crate) lookups: Arc<LookupQueue>,
+    pub(crate) lookups: Arc<DnsQueryEventQueue>,
     /// The addresses that the server answers at, once it listens.
     pub(crate) served_at: OnceLock<Vec<IpAddr>>,
 }

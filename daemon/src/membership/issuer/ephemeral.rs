@@ -84,7 +84,7 @@ impl IssuerTask {
         });
         // An issuer with an outdated key leaves it to the one that has the newest.
         if !overdue.gone.is_empty()
-            && self.signer().is_ok()
+            && self.issuer_with_newest_key().is_ok()
             && let Err(error) = self.remove_ephemeral(&overdue.gone).await
         {
             problem = Some(kept(&overdue.gone, error.why, error.next));
@@ -113,7 +113,7 @@ impl IssuerTask {
 
     fn check_removal(&self) -> Result<(), ApiError> {
         let refusal = |why: String, next: &str| Err(ApiError::new(Code::Conflict, "no host was removed", why, next));
-        if let Some(twin) = self.signer()?.twin() {
+        if let Some(twin) = self.issuer_with_newest_key()?.twin() {
             let name = self.gossip_view.name_of(twin, &self.peer_table);
             return refusal(
                 format!("{name} gives out the same serial numbers as this issuer"),

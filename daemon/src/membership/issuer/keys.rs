@@ -1,4 +1,8 @@
-//! The authority's key: its export and import, and its replacement by a new one.
+//! Exports, imports and rotates the key of the cluster's certificate authority (CA).
+//!
+//! An issuer is a host that holds this key. Its ledger records the certificates, tokens and revocations that it has
+//! issued. During a rotation members trust both the old key and the new one; finishing it retires the old key.
+//! A recovery replaces a lost or stolen CA key by means of a separate recovery key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,9 +23,9 @@ use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::membership::backup::open_export;
 use crate::membership::refusals::{
-    export_refused, imported_by, issuer_silent, new_key_missing, not_issuer, not_renewed, refused,
+    already_imported_error, export_refused, issuer_silent, new_key_missing, not_issuer, not_renewed, refused,
 };
-use crate::membership::token_ends::{ended_issuer, ended_tokens};
+use crate::membership::token_ends::{ended_issuer_note, ended_tokens_note};
 use crate::process::clock::unix_now;
 
 /// Attempts to reach another issuer, and the timeout of each.
@@ -50,13 +54,14 @@ impl IssuerTask {
         let pending = exported.map_err(|error| export_refused(&error))?;
         let file = self.commit(pending).await?;
         self.events.info("authority-exported", None, "its key and half of what is left of the pool went into a file");
+        // `room` is the number of hosts that this issuer can still admit.
         let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.remaining_capacity());
         Ok(Response::Membership(MembershipResponse::Export(AuthorityExport { file, room })))
     }
 
     pub(super) async fn import(&mut self, file: Vec<u8>, passphrase: SecretText) -> Result<Response, ApiError> {
         // An issuer with the old key may import the new one, and gets another slice.
-        if self.signer().is_ok() {
+        if self.issuer_with_newest_key().is_ok() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "this host is an issuer already",
@@ -64,11 +69,11 @@ impl IssuerTask {
                 "import the authority on another member",
             ));
         }
-        let earlier_tokens = self.open_tokens();
+        let earlier_tokens = self.usable_tokens();
         self.become_issuer(open_export(file, passphrase).await?).await?;
 
         let mut notes = vec!["this host is an issuer now; `overlayctl invite` works here".to_owned()];
-        notes.extend(ended_tokens(&earlier_tokens));
+        notes.extend(ended_tokens_note(&earlier_tokens));
         Ok(Response::Done { changed: true, notes })
     }
 
@@ -84,17 +89,20 @@ impl IssuerTask {
                 "import it on a member of that cluster",
             ));
         }
-        if issuer.is_followed(&self.held_keys()) {
+        // Refuse a key that another issuer has already replaced with a newer one.
+        if issuer.is_followed(&self.ca_keys_in_use()) {
             return Err(new_key_missing());
         }
+        // Give the issuer the records that the members hold now, which name the earlier importers.
         issuer.hear(self.cluster_state().await);
         // An importer that is silent may be lost for good, and then this file is all that is left.
         let importers: BTreeSet<HostId> = issuer.importers().into_iter().collect();
         if let Some(host) = importers.difference(&self.silent_among(importers.clone()).await).next() {
-            return Err(imported_by(&self.gossip_view.name_of(*host, &self.peer_table)));
+            return Err(already_imported_error(&self.gossip_view.name_of(*host, &self.peer_table)));
         }
         if let Some(old) = self.issuer.as_ref().filter(|old| issuer.continues(old)) {
-            // Revocations made with the old key carry over, unless a recovery has overruled them. The next change saves them.
+            // The new issuer has the old one's key or a rotation of it, so the revocations carry over. After a recovery
+            // the keys are unrelated, and they do not. The next change saves them.
             let pending = issuer.revoke_all(old.revoked()).map_err(|error| refused(&error))?;
             issuer.commit(pending).map_err(not_committed)?;
         }
@@ -111,14 +119,16 @@ impl IssuerTask {
     }
 
     pub(super) async fn rotate(&mut self) -> Result<Response, ApiError> {
-        self.signer()?;
+        self.issuer_with_newest_key()?;
         self.all_issuers_answer().await?;
         let next = CaKey::generate(&mut OsRng);
-        let pending = self.signer()?.begin_rotation(&next, &self.revoked()).map_err(|error| refused(&error))?;
+        let pending =
+            self.issuer_with_newest_key()?.begin_rotation(&next, &self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.refresh_cluster_state().await;
         self.renew_own().await?;
+        // In Kubernetes the state is on loan from the issuer's pod, so the advice leaves out export and import.
         if self.lent_state.loan.is_some() {
             return Ok(done(
                 "the authority has a new key; run `overlayctl cert renew` on every member, then `overlayctl ca rotate --finish`",
@@ -130,12 +140,13 @@ impl IssuerTask {
             "each other issuer needs an export of its own: `overlayctl ca import FILE` there",
         ];
         let mut notes = notes.map(str::to_owned).to_vec();
-        let open = first_names(self.open_tokens().iter().map(ToString::to_string));
-        notes
-            .extend((!open.is_empty()).then(|| format!("`--finish` ends these tokens, so replace them first: {open}")));
+        let usable = first_names(self.usable_tokens().iter().map(ToString::to_string));
+        notes.extend(
+            (!usable.is_empty()).then(|| format!("`--finish` ends these tokens, so replace them first: {usable}")),
+        );
         let view = self.gossip_view.view.load();
         let others = view.members.iter().filter(|member| member.authority.has(MemberRights::ISSUER));
-        notes.extend(others.map(|member| ended_issuer(&member.name)));
+        notes.extend(others.map(|member| ended_issuer_note(&member.name)));
         Ok(Response::Done { changed: true, notes })
     }
 
@@ -144,14 +155,14 @@ impl IssuerTask {
             self.all_renewed()?;
             self.all_issuers_answer().await?;
         }
-        let mut ended = self.open_tokens();
+        let mut ended = self.usable_tokens();
         let pending = self.trusted_issuer()?.finish_rotation(&self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         let mut notes = vec!["the old key is retired".to_owned()];
-        let still_open = self.open_tokens();
-        ended.retain(|id| !still_open.contains(id));
-        notes.extend(ended_tokens(&ended));
+        let still_usable = self.usable_tokens();
+        ended.retain(|id| !still_usable.contains(id));
+        notes.extend(ended_tokens_note(&ended));
         // A thief who has announced a recovery key outlasts the rotation.
         let recovery_key = self.member_state.authority.load().recovery_key;
         notes.extend(recovery_key.map(|key| format!("the recovery key {key} can still replace the authority")));

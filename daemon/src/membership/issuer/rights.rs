@@ -50,7 +50,9 @@ impl IssuerTask {
     pub(super) async fn change_rights(&mut self, work: RightsWork) {
         // The caller may be gone; the change stays.
         match work {
-            RightsWork::Check(reply) => _ = reply.send(self.signer().and_then(|_| self.check_clock_trusted())),
+            RightsWork::Check(reply) => {
+                _ = reply.send(self.issuer_with_newest_key().and_then(|_| self.check_clock_trusted()))
+            }
             RightsWork::Split(host, reply) => _ = reply.send(self.split_off_issuer(host).await),
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
@@ -60,7 +62,7 @@ impl IssuerTask {
     }
 
     async fn split_off_issuer(&mut self, host: HostId) -> Result<Vec<AuthorityChunk>, ApiError> {
-        let transfer = (host, self.signer()?.ca());
+        let transfer = (host, self.issuer_with_newest_key()?.ca());
         if let Some(authority_chunks) = self.transfers.outgoing.get(&transfer) {
             return Ok(authority_chunks.clone());
         }
@@ -76,7 +78,7 @@ impl IssuerTask {
             ));
         }
 
-        let pending = self.signer()?.split().map_err(|error| {
+        let pending = self.issuer_with_newest_key()?.split().map_err(|error| {
             let next = format!("import a backup there, or run `overlayctl node promote {name} --policy-only`");
             ApiError::new(Code::Conflict, what, error.to_string(), next)
         })?;
@@ -96,7 +98,8 @@ impl IssuerTask {
         }
 
         let held = self.certificate_of(host)?;
-        let pending = self.signer()?.renew_with(&held, rights, unix_now()).map_err(|error| refused(&error))?;
+        let pending =
+            self.issuer_with_newest_key()?.renew_with(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         self.events.info("member-promoted", Some(&held.certificate.name), format!("it has the permissions {rights:?}"));
         Ok(())
@@ -118,7 +121,8 @@ impl IssuerTask {
 
         let held = self.certificate_of(host)?;
         let rights = MemberRights::ISSUER | MemberRights::POLICY;
-        let pending = self.signer()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
+        let pending =
+            self.issuer_with_newest_key()?.renew_without(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         self.events.info("member-demoted", Some(&held.certificate.name), "it can no longer change the cluster");
         Ok(())
@@ -127,7 +131,7 @@ impl IssuerTask {
     async fn accept_chunk(&mut self, sender: HostId, chunk: AuthorityChunk) -> Result<(), ApiError> {
         self.refuse_on_node()?;
         // The sender repeats a chunk whose answer was lost.
-        if self.signer().is_ok() {
+        if self.issuer_with_newest_key().is_ok() {
             return Ok(());
         }
 

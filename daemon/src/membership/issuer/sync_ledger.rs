@@ -47,7 +47,7 @@ impl IssuerTask {
     async fn catch_up(&mut self) -> Result<(), ApiError> {
         // First, because this needs no disk.
         let mut records = self.issuer()?.authority_records().map_err(|error| refused(&error))?;
-        if let Ok(signer) = self.signer() {
+        if let Ok(signer) = self.issuer_with_newest_key() {
             records.extend(signer.removal_records(&[]).map_err(|error| refused(&error))?);
         }
         if !records.is_empty() {

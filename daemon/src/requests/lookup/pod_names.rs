@@ -93,7 +93,7 @@ impl PodDirectory {
     }
 
     /// The labels of the pod that a word would name, if nothing of that name is known here.
-    pub(crate) fn unknown_pod(&self, word: &str) -> Option<LabelSet> {
+    pub(crate) fn labels_of_unknown_pod(&self, word: &str) -> Option<LabelSet> {
         let (["pod" | "pods" | "po", namespace, name] | [namespace, name]) = word.split('/').collect::<Vec<_>>()[..]
         else {
             return None;
@@ -324,7 +324,7 @@ pub(crate) mod tests {
 
     #[test]
     fn only_a_pod_that_is_not_known_is_sought() {
-        let sought = |word| pod_of(&directory().unknown_pod(word)?);
+        let sought = |word| pod_of(&directory().labels_of_unknown_pod(word)?);
         assert_eq!(["shop/none", "pod/shop/db"].map(sought), ["shop/none", "shop/db"].map(|it| Some(it.to_owned())));
         assert!(
             ["web", "bank/web", "shop/web", "shop/db", "svc/shop/none", "a b/c"]

@@ -75,7 +75,7 @@ impl MembershipRequests {
             blocks = self.ask_member(host, name, &MemberQuery::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
-            notes.push(crate::membership::ended_issuer(name));
+            notes.push(crate::membership::ended_issuer_note(name));
         } else if !held.rights.contains(MemberRights::POLICY) {
             return Ok(done(false, notes));
         }

@@ -8,7 +8,7 @@ use crate::requests::lookup::label_lookup;
 
 impl PacketTracer {
     pub(crate) async fn resolve(&self, name: &str) -> Result<ResolvedName, ApiError> {
-        if let Some(labels) = self.directory().unknown_pod(name) {
+        if let Some(labels) = self.directory().labels_of_unknown_pod(name) {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
 

@@ -84,7 +84,7 @@ impl CaptureRequests {
             return Ok(lease.addresses);
         }
         let directory = || PodDirectory::current(&self.gossip_view, &self.packet_path);
-        if let Some(labels) = directory().unknown_pod(name) {
+        if let Some(labels) = directory().labels_of_unknown_pod(name) {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
         let named = directory().find(name)?;
@@ -103,6 +103,7 @@ impl CaptureRequests {
         let choice = self.selector_of(request).await?;
         let container_index = self.containers.index().await;
         let captures = &self.packet_path.shared.captures;
+        // `back_ms` asks for past packets too, which works only if the daemon buffers them.
         if request.back_ms.is_some() && !captures.keeps() {
             return Err(ApiError::new(
                 Code::Unsupported,
@@ -119,8 +120,8 @@ impl CaptureRequests {
                 "give --snaplen from 1 to 65535",
             ));
         }
-        let back = request.back_ms.map(Duration::from_millis);
-        let capture = captures.begin(choice, request.snaplen as usize, back).ok_or_else(|| {
+        let lookback = request.back_ms.map(Duration::from_millis);
+        let capture = captures.begin(choice, request.snaplen as usize, lookback).ok_or_else(|| {
             ApiError::new(
                 Code::Busy,
                 format!("{MAX_CAPTURES} captures are under way"),
@@ -128,6 +129,8 @@ impl CaptureRequests {
                 "end one of them and try again",
             )
         })?;
+        // The capture cannot see packets that the kernel's fast path carries. So remove any programs that the
+        // previous daemon left, and have the offloaded flows checked against the new capture.
         self.packet_path.offloader.take_over();
         self.packet_path.offloader.revise();
         let index = PodDirectory::current(&self.gossip_view, &self.packet_path).index();

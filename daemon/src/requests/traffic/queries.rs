@@ -76,7 +76,7 @@ pub(crate) enum MemberQuery {
     FailingChecks,
     /// The answer is an optional [`RecordingData`].
     Recording(RecordingAction),
-    /// The same with as large a part as fits. Hosts before 0.6.0 do not know it.
+    /// Like `Recording`, but the answer holds as large a part of the recording as fits. Hosts before 0.6.0 do not know it.
     LargeRecording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,

@@ -37,7 +37,7 @@ impl ObjectRef {
         Self { group: Some(kind.group().to_owned()), kind: Some(kind.name().to_owned()), ..Self::default() }
     }
 
-    /// The kind that it names, if that is one we follow. `default` supplies a missing group or kind.
+    /// The kind that it names, if it is in [`Kind::ALL`]. `default` supplies a missing group or kind.
     pub(crate) fn kind_or(&self, default: Kind) -> Option<Kind> {
         let group = self.group.as_deref().unwrap_or(default.group());
         let name = self.kind.as_deref().unwrap_or(default.name());
