@@ -1,7 +1,15 @@
-//! The HTTP gateway: it ends TLS, routes requests by their site's rules, and balances them over the instances of services.
+//! The HTTP proxy: it terminates TLS, routes requests by their site's rules, and balances them over the instances of services.
 //!
 //! It has no capabilities, and calls instances from a network namespace of its own, like a container. It gets its tables from overlayd over
 //! the control socket, or in Kubernetes from the controller of the Gateways. A change swaps them whole and touches no connection. `overlay-routes` makes the decisions.
+//!
+//! Some module names need a word of explanation:
+//!
+//! - `digest`: hashes that are the same in every proxy and every run.
+//! - `gateway`: the mode in which the proxy is a pod of a Kubernetes Gateway.
+//! - `observe`: metrics, the access log, live streams of requests, and tracing.
+//! - `tickets`: the mesh's source addresses that stand for real clients. These are not TLS session tickets.
+//! - `transparency`: tests that messages pass through the proxy unchanged, apart from the documented differences.
 
 // Proving `Send` follows a connection through its site and pools into the types of h2.
 #![recursion_limit = "256"]

@@ -86,7 +86,7 @@ fn http2_under_a_rule_on_audit_arrives_as_sent() {
 /// Few generated scripts have this order of events.
 #[test]
 fn trailers_long_after_the_response_arrive_in_the_mesh() {
-    let mut exchange = ScriptedExchange { scenario: ExchangeScenario::Duplex, ..ScriptedExchange::get() };
+    let mut exchange = ScriptedExchange { scenario: ExchangeScenario::Duplex, ..ScriptedExchange::simple_get() };
     exchange.request.body = ScriptedBody {
         framing: Framing::Chunked,
         parts: vec![BodyPart { pause_secs: 90, length: 1 }],
@@ -114,7 +114,7 @@ fn rule_that_changes_exchanges_fails_the_comparison() {
     for protocols in [HttpVersions::Http1, HttpVersions::Http2, HttpVersions::Http2ToHttp1] {
         for (keys, expected) in changes {
             let comparison = ScriptComparison::start(TestSetup { mode: TestMode::Site, protocols }, keys);
-            let diff = comparison.diff(&[ScriptedExchange::get()]);
+            let diff = comparison.diff(&[ScriptedExchange::simple_get()]);
             assert!(diff.to_lowercase().contains(expected), "{protocols:?} with {keys}:\n{diff}");
         }
     }

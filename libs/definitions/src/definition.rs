@@ -163,7 +163,7 @@ impl Definition {
     }
 }
 
-/// Returns the key for a name as a user has written it.
+/// Validates a name that a user has written, and returns the ID of the definition with that name.
 ///
 /// # Errors
 /// When no definition of that kind can have the name.

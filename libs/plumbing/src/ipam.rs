@@ -5,7 +5,9 @@
 //! given again before its cooldown has passed, so that packets for the old owner do not reach the new one.
 //!
 //! Blocks have the usual size while the prefix has room for one. After that, a network gets the largest unused chunk,
-//! which may be cut out of another network's block: see the `chunks` module.
+//! which may be cut out of another network's block: see the `chunks` module. A *chunk* is an aligned IPv4 range
+//! with no taken address; [`BlockSupply::Pieces`] allows their use. An address in its cooldown is
+//! [`IpamOwner::Cooling`], and usage reports count it as `resting`.
 
 mod chunks;
 
@@ -34,9 +36,9 @@ pub struct AddressSpace {
     pub taken: BTreeMap<IpAddr, IpamOwner>,
     /// The blocks of every network.
     pub blocks: Vec<(String, Prefix)>,
-    /// Taken addresses that do not prevent a new block around them, such as the requester's own.
+    /// Taken addresses that are ignored when a new block is carved around them, such as the requester's own.
     pub aside: BTreeSet<IpAddr>,
-    /// Networks whose blocks are never cut smaller.
+    /// Networks whose blocks must not be split to make a chunk for another network.
     pub uncut: BTreeSet<String>,
     /// Where space for a new address may come from. [`Self::give`] widens this when it has to.
     pub supply: BlockSupply,
@@ -48,7 +50,7 @@ pub enum BlockSupply {
     /// Free blocks of the usual size.
     #[default]
     WholeBlocks,
-    /// Also smaller IPv4 blocks, free or cut out of another network's block.
+    /// Also chunks: smaller IPv4 blocks, free or cut out of another network's block.
     Pieces,
 }
 
@@ -79,37 +81,39 @@ impl AddressGrant {
 }
 
 impl AddressSpace {
-    /// Allocates with `find`. If a prefix is exhausted, it retries with empty blocks freed, except those of networks in
-    /// `keep`, and then with the oldest cooldowns ended. If both fail, it repeats them with [`BlockSupply::Pieces`], which
-    /// also leaves the blocks of `keep` whole.
+    /// Allocates with `find`, and reclaims space if necessary.
+    ///
+    /// If a prefix is exhausted, it retries with empty blocks freed, except those of networks in
+    /// `protected_networks`, and then with the oldest cooldowns ended. If both fail, it repeats them with [`BlockSupply::Pieces`], which
+    /// also leaves the blocks of `protected_networks` whole.
     ///
     /// # Errors
     /// Those of `find`.
     pub fn give(
         &self,
-        keep: &BTreeSet<String>,
+        protected_networks: &BTreeSet<String>,
         find: impl Fn(&Self) -> Result<AddressGrant, PlumbingError>,
     ) -> Result<AddressGrant, PlumbingError> {
         let found = find(self);
         let Err(PlumbingError::PrefixExhausted { prefix, .. }) = found else { return found };
-        let whole = self.with_empty_blocks(&prefix, keep, &find);
+        let whole = self.with_empty_blocks(&prefix, protected_networks, &find);
         if let Some(grant) = whole.or_else(|| self.with_cooldowns_ended(&prefix, |space| find(space).ok())) {
             return Ok(grant);
         }
-        let tight = Self { supply: BlockSupply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
-        let chunk = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
-        chunk(&tight).or_else(|| tight.with_cooldowns_ended(&prefix, chunk)).map_or(found, Ok)
+        let with_chunks = Self { supply: BlockSupply::Pieces, uncut: &self.uncut | protected_networks, ..self.clone() };
+        let chunk = |space: &Self| space.with_empty_blocks(&prefix, protected_networks, &find);
+        chunk(&with_chunks).or_else(|| with_chunks.with_cooldowns_ended(&prefix, chunk)).map_or(found, Ok)
     }
 
     fn with_empty_blocks(
         &self,
         prefix: &Prefix,
-        keep: &BTreeSet<String>,
+        protected_networks: &BTreeSet<String>,
         find: impl Fn(&Self) -> Result<AddressGrant, PlumbingError>,
     ) -> Option<AddressGrant> {
         let is_empty = |(network, block): &(String, Prefix)| {
             let of_family = block.is_ipv4() == prefix.is_ipv4();
-            of_family && !keep.contains(network) && self.taken_in(block).next().is_none()
+            of_family && !protected_networks.contains(network) && self.taken_in(block).next().is_none()
         };
         let (empty, blocks): (Vec<_>, Vec<_>) = self.blocks.iter().cloned().partition(is_empty);
         let mut grant = find(&Self { blocks, ..self.clone() }).ok()?;
@@ -130,11 +134,11 @@ impl AddressSpace {
         prefix: &Prefix,
         find: impl Fn(&Self) -> Option<AddressGrant>,
     ) -> Option<AddressGrant> {
-        let left = |(address, taken_by): (&IpAddr, &IpamOwner)| match taken_by {
+        let remaining_cooldown = |(address, taken_by): (&IpAddr, &IpamOwner)| match taken_by {
             IpamOwner::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
         };
-        let mut cooling: Vec<(u64, IpAddr)> = self.taken.iter().filter_map(left).collect();
+        let mut cooling: Vec<(u64, IpAddr)> = self.taken.iter().filter_map(remaining_cooldown).collect();
         cooling.sort_unstable();
         let without = |count: usize| {
             let mut space = self.clone();
@@ -142,13 +146,13 @@ impl AddressSpace {
             find(&space)
         };
         // Binary search: ending none fails, and ending more never hurts.
-        let (mut few, mut enough) = (0, cooling.len());
+        let (mut too_few, mut enough) = (0, cooling.len());
         let mut grant = without(enough)?;
-        while enough - few > 1 {
-            let middle = few + (enough - few) / 2;
+        while enough - too_few > 1 {
+            let middle = too_few + (enough - too_few) / 2;
             match without(middle) {
                 Some(found) => (enough, grant) = (middle, found),
-                None => few = middle,
+                None => too_few = middle,
             }
         }
         Some(grant)
@@ -186,7 +190,7 @@ impl AddressSpace {
         }
     }
 
-    /// Adds to a grant an address of each family that it lacks and the network has; `keep` is as for [`Self::give`].
+    /// Adds to a grant an address of each family that it lacks and the network has; `protected_networks` is as for [`Self::give`].
     ///
     /// # Errors
     /// When every address of such a family is taken, or there would be no address at all.
@@ -195,11 +199,11 @@ impl AddressSpace {
         mut grant: AddressGrant,
         network: &str,
         pool: &[Prefix],
-        keep: &BTreeSet<String>,
+        protected_networks: &BTreeSet<String>,
     ) -> Result<AddressGrant, PlumbingError> {
         self.own.retain(|own| grant.addresses.iter().all(|address| address.is_ipv4() != own.is_ipv4()));
         self.blocks.extend(grant.carved.iter().map(|block| (network.to_owned(), *block)));
-        match self.give(keep, |space| space.allocate(network, pool)) {
+        match self.give(protected_networks, |space| space.allocate(network, pool)) {
             Ok(more) => grant.extend(more),
             Err(PlumbingError::NoOwnPrefix | PlumbingError::OutsidePool { .. }) if !grant.addresses.is_empty() => {}
             Err(error) => return Err(error),
@@ -250,10 +254,12 @@ impl AddressSpace {
         Ok(grant)
     }
 
-    /// The lowest free address of a part of an own prefix, outside of all blocks.
+    /// Allocates the default network's lowest free address in the range `within`.
+    ///
+    /// [`Self::allocate_part`] does the same for other networks.
     ///
     /// # Errors
-    /// When the part is not of this host, or every address of it is taken.
+    /// When `within` is not of this host, or every address of it is taken.
     pub fn allocate_within(&self, within: &Prefix) -> Result<AddressGrant, PlumbingError> {
         if !self.own.iter().any(|own| own.covers(within)) {
             return Err(PlumbingError::NotOwnPrefix(*within));
@@ -263,7 +269,9 @@ impl AddressSpace {
         found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
 
-    /// The lowest free address of a network in `within`. If its blocks have none there, it gets another block.
+    /// Allocates a network's lowest free address in the range `within`. If its blocks have none there, it gets another.
+    ///
+    /// [`Self::allocate_within`] does the same for the default network.
     ///
     /// # Errors
     /// When `within` is not of this host, or every address of it is taken or another network's.
@@ -325,27 +333,27 @@ impl AddressSpace {
         for own in &self.own {
             let inside: Vec<&(String, Prefix)> = self.blocks.iter().filter(|(_, block)| own.covers(block)).collect();
             let in_blocks = inside.iter().fold(0u128, |sum, (_, block)| sum.saturating_add(size(block)));
-            let set_aside = RESERVED + u128::from(own.is_ipv4());
+            let unallocatable = RESERVED + u128::from(own.is_ipv4());
             // The last address is never allocated, whichever block contains it.
             let last = broadcast(own).filter(|last| inside.iter().any(|(_, block)| block.contains(*last)));
-            let set_aside_here = set_aside - u128::from(last.is_some());
-            usage.push(self.usage_of(DEFAULT_NETWORK, *own, size(own).saturating_sub(in_blocks), set_aside_here));
+            let unallocatable_here = unallocatable - u128::from(last.is_some());
+            usage.push(self.usage_of(DEFAULT_NETWORK, *own, size(own).saturating_sub(in_blocks), unallocatable_here));
             for (network, block) in inside {
-                let set_aside = u128::from(last.is_some_and(|last| block.contains(last)));
-                usage.push(self.usage_of(network, *block, size(block), set_aside));
+                let unallocatable = u128::from(last.is_some_and(|last| block.contains(last)));
+                usage.push(self.usage_of(network, *block, size(block), unallocatable));
             }
         }
         usage
     }
 
-    fn usage_of(&self, network: &str, prefix: Prefix, size: u128, set_aside: u128) -> IpamUsage {
+    fn usage_of(&self, network: &str, prefix: Prefix, size: u128, unallocatable: u128) -> IpamUsage {
         let mut counts = AddressCounts::default();
         let taken = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
         taken
             .filter(|(address, _)| self.network_of(**address) == network)
             .for_each(|(_, taken_by)| counts.add(taken_by));
         let AddressCounts { used, resting, reserved } = counts;
-        let free = size.saturating_sub(set_aside).saturating_sub(u128::from(used + resting + reserved));
+        let free = size.saturating_sub(unallocatable).saturating_sub(u128::from(used + resting + reserved));
         let free = u64::try_from(free).unwrap_or(u64::MAX);
         IpamUsage { network: network.to_owned(), prefix, used, resting, reserved, free }
     }

@@ -42,7 +42,7 @@ impl ClusterMapping {
 }
 
 /// The network of the cluster that IPAM options name.
-pub(super) fn of_options(options: &BTreeMap<String, String>) -> Result<Option<String>, CallRefusal> {
+pub(super) fn parse_cluster_network(options: &BTreeMap<String, String>) -> Result<Option<String>, CallRefusal> {
     if let Some(key) = options.keys().find(|key| *key != NETWORK_OPTION && !key.starts_with("com.docker.")) {
         let shown: String = key.chars().take(64).collect();
         return Err(CallRefusal::new(format!(
@@ -185,12 +185,13 @@ mod tests {
 
     #[test]
     fn options_name_a_network_or_are_refused() {
-        let options = |key: &str, value: &str| of_options(&BTreeMap::from([(key.to_owned(), value.to_owned())]));
+        let options =
+            |key: &str, value: &str| parse_cluster_network(&BTreeMap::from([(key.to_owned(), value.to_owned())]));
         assert_eq!(options("network", "web").unwrap(), Some("web".to_owned()));
         assert_eq!(options("network", "default").unwrap(), Some("default".to_owned()));
         assert_eq!(options("network", "").unwrap(), None);
         assert_eq!(options("com.docker.network.x", "y").unwrap(), None);
-        assert_eq!(of_options(&BTreeMap::new()).unwrap(), None);
+        assert_eq!(parse_cluster_network(&BTreeMap::new()).unwrap(), None);
         for (key, value) in [("network", "../x"), ("network", "a b"), ("colour", "red")] {
             assert!(options(key, value).unwrap_err().to_string().contains("network=NAME"), "{key}={value}");
         }

@@ -149,7 +149,7 @@ impl Dockerd {
         if !super::store::is_id(container) {
             return Err(bad("an invalid container id"));
         }
-        read_running(&self.get(&format!("/containers/{container}/json"), timeout)?, endpoint)
+        parse_running_container(&self.get(&format!("/containers/{container}/json"), timeout)?, endpoint)
     }
 
     /// Asks for a container's processes. Unlike an inspection, that opens none of its files.
@@ -283,7 +283,7 @@ pub(super) fn read_network(answer: &[u8]) -> io::Result<Option<DockerNetwork>> {
     Ok(Some(DockerNetwork { name: body["Name"].as_str().unwrap_or_default().to_owned(), endpoints }))
 }
 
-pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<RunningContainer>> {
+pub(super) fn parse_running_container(answer: &[u8], endpoint: &str) -> io::Result<Option<RunningContainer>> {
     let Some(body) = read(answer)? else { return Ok(None) };
     let networks = body["NetworkSettings"]["Networks"].as_object().ok_or_else(|| bad("no networks"))?;
     let Some(place) = networks.values().find(|place| place["EndpointID"] == endpoint) else { return Ok(None) };
@@ -361,9 +361,9 @@ mod tests {
             let aliases = aliases.iter().map(|&alias| alias.to_owned()).collect();
             Some(RunningContainer { aliases, stop_signal: Some("3".to_owned()), ..RunningContainer::default() })
         };
-        assert_eq!(read_running(&both, "e1").unwrap(), running(&["web", "c0ffee"]));
-        assert_eq!(read_running(&both, "e2").unwrap(), running(&[]));
-        assert_eq!(read_running(&both, "e3").unwrap(), None);
-        assert!(read_running(&answer("7"), "e1").is_err());
+        assert_eq!(parse_running_container(&both, "e1").unwrap(), running(&["web", "c0ffee"]));
+        assert_eq!(parse_running_container(&both, "e2").unwrap(), running(&[]));
+        assert_eq!(parse_running_container(&both, "e3").unwrap(), None);
+        assert!(parse_running_container(&answer("7"), "e1").is_err());
     }
 }

@@ -39,7 +39,7 @@ fn as_host_prefix(address: IpAddr) -> String {
 
 impl DockerDriver {
     pub(super) fn request_pool(&self, request: &PoolRequest, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
-        let cluster = super::cluster::of_options(&request.options)?;
+        let cluster = super::cluster::parse_cluster_network(&request.options)?;
         let book = self.daemon(deadline)?.addresses()?;
         let own: Vec<Prefix> = book.own.into_iter().filter(|prefix| prefix.is_ipv4() != request.v6).collect();
         let family = if request.v6 { "IPv6" } else { "IPv4" };

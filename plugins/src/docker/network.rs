@@ -48,7 +48,7 @@ pub(super) fn check_ids(ids: &[&str]) -> Result<(), CallRefusal> {
 }
 
 /// Parses an address with an optional prefix length.
-pub(super) fn address(text: &str) -> Result<Option<IpAddr>, CallRefusal> {
+pub(super) fn parse_address(text: &str) -> Result<Option<IpAddr>, CallRefusal> {
     let alone = text.split('/').next().unwrap_or_default();
     if alone.is_empty() {
         return Ok(None);
@@ -67,7 +67,7 @@ fn hardware_address(endpoint: &str) -> String {
 }
 
 /// Parses the `-o` options and flags of `docker network create`.
-pub(super) fn options(all: &Map<String, Value>) -> Result<NetworkRecord, CallRefusal> {
+pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, CallRefusal> {
     let internal = all.get(INTERNAL).and_then(Value::as_bool).unwrap_or(false);
     let mut network = NetworkRecord { internal, cluster: ClusterMapping::OfItsName, ..NetworkRecord::default() };
     for (key, value) in all.get(GENERIC).and_then(Value::as_object).into_iter().flatten() {
@@ -92,7 +92,7 @@ pub(super) fn options(all: &Map<String, Value>) -> Result<NetworkRecord, CallRef
     Ok(network)
 }
 
-pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, CallRefusal> {
+pub(super) fn parse_ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, CallRefusal> {
     let Some(value) = options.get(PORTS).filter(|value| !value.is_null()) else { return Ok(None) };
     let ports: Vec<PortBinding> = serde_json::from_value(value.clone()).map_err(CallRefusal::unreadable)?;
     if ports.len() > MAX_PORTS {
@@ -118,7 +118,7 @@ impl DockerDriver {
         deadline: &CallDeadline,
     ) -> Result<Value, CallRefusal> {
         check_ids(&[&request.network])?;
-        let mut network = options(&request.options)?;
+        let mut network = parse_options(&request.options)?;
         let mut pools = Vec::new();
         {
             let state = self.state.lock();
@@ -185,7 +185,7 @@ impl DockerDriver {
 
     pub(super) fn create_endpoint(&self, call: &EndpointCall) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
-        let given = [address(&call.interface.address)?, address(&call.interface.address_v6)?];
+        let given = [parse_address(&call.interface.address)?, parse_address(&call.interface.address_v6)?];
         let addresses: Vec<IpAddr> = given.into_iter().flatten().collect();
         let mut state = self.state.lock();
         if state.network(&call.network).is_none() {
@@ -211,7 +211,7 @@ impl DockerDriver {
             requester: requester.clone(),
             addresses,
             sandbox: None,
-            ports: ports(&call.options)?.unwrap_or_default(),
+            ports: parse_ports(&call.options)?.unwrap_or_default(),
             labels: labels(&call.options)?,
             container: None,
             services: Default::default(),
@@ -412,7 +412,7 @@ fn pool_of(state: &PluginState, data: &PoolData) -> Result<(String, IpAddr), Cal
             data.pool.chars().take(64).collect::<String>()
         )));
     }
-    let gateway = address(&data.gateway)?;
+    let gateway = parse_address(&data.gateway)?;
     let known = gateway.and_then(|gateway| Some((state.pool_of(gateway)?.clone(), gateway)));
     known.ok_or_else(|| {
         CallRefusal::new("overlayd: the gateway was not assigned by this plugin; create the network again")
@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn options_are_read_or_refused_by_name() {
-        let read = |value: Value| options(value.as_object().unwrap());
+        let read = |value: Value| parse_options(value.as_object().unwrap());
         let network = read(json!({ INTERNAL: true, GENERIC: { MTU: "1300", "com.docker.x": "y" } })).unwrap();
         assert_eq!((network.internal, network.mtu), (true, Some(1300)));
         assert!(read(json!({ GENERIC: null })).is_ok());
@@ -476,8 +476,8 @@ mod tests {
         {
             assert!(read(json!({ GENERIC: bad })).is_err(), "{bad}");
         }
-        assert_eq!(ports(json!({ PORTS: null }).as_object().unwrap()).unwrap(), None);
-        assert!(ports(json!({ PORTS: [{ "Proto": "tcp" }] }).as_object().unwrap()).is_err());
+        assert_eq!(parse_ports(json!({ PORTS: null }).as_object().unwrap()).unwrap(), None);
+        assert!(parse_ports(json!({ PORTS: [{ "Proto": "tcp" }] }).as_object().unwrap()).is_err());
     }
 
     #[test]

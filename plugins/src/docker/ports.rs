@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::driver::{CallDeadline, DockerDriver, OWNER_PREFIX};
 use super::message::{EndpointCall, PortBinding};
-use super::network::{check_ids, ports};
+use super::network::{check_ids, parse_ports};
 use super::refusal::CallRefusal;
 use super::state::EndpointRecord;
 use crate::daemon::DaemonSession;
@@ -22,7 +22,7 @@ impl DockerDriver {
     pub(super) fn publish(&self, call: &EndpointCall, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (mut endpoint, network) = self.known(call)?;
-        if let Some(ports) = ports(&call.options)? {
+        if let Some(ports) = parse_ports(&call.options)? {
             endpoint.ports.clone_from(&ports);
             self.state.lock().endpoints.change(&call.endpoint, |endpoint| endpoint.ports = ports)?;
         }

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::error::DnsError;
 use self::http::HttpClient;
 use self::journal::RecordJournal;
-pub(super) use self::journal::TxtRecord;
+pub(super) use self::journal::TxtRecordGuard;
 use self::record::{ChallengeRecord, RecordChange};
 use self::zone::{RecordLocation, ZoneLocator};
 use super::credentials::{AcmeCredentials, DnsProvider, ProviderApi};
@@ -56,7 +56,8 @@ pub(super) struct DnsSolver {
     journal: RecordJournal,
     cloudflare: Mutex<cloudflare::CloudflareCache>,
     fetcher: &'static HttpFetcher,
-    /// Keeps other members from posing as a webhook that is a service without TLS.
+    /// The hosts whose containers may answer for a webhook that is a service without TLS; none until the tables are read.
+    /// This keeps other members from posing as the webhook.
     trust: ArcSwap<FetchTrust>,
 }
 
@@ -111,10 +112,10 @@ impl DnsSolver {
         settings: &AcmeSettings,
         domain: &str,
         key_authorization: &str,
-    ) -> Result<PublishedRecord<TxtRecord>, DnsError> {
+    ) -> Result<PublishedRecord<TxtRecordGuard>, DnsError> {
         let provider = self.credentials.load().provider()?;
         let mut record = ChallengeRecord::new(domain, key_authorization);
-        let (guard, location) = self.place(&mut record, settings, &provider).await?;
+        let (guard, location) = self.create_following_cnames(&mut record, settings, &provider).await?;
 
         if let Some(delay) = settings.dns_delay {
             sleep(delay.duration()).await;
@@ -129,29 +130,29 @@ impl DnsSolver {
     }
 
     /// Creates a record at the end of its name's chain of CNAMEs.
-    async fn place(
+    async fn create_following_cnames(
         &self,
         record: &mut ChallengeRecord,
         settings: &AcmeSettings,
         provider: &DnsProvider,
-    ) -> Result<(TxtRecord, RecordLocation), DnsError> {
+    ) -> Result<(TxtRecordGuard, RecordLocation), DnsError> {
         let mut locator = ZoneLocator::new(settings);
-        let own = locator.locate(message::parse_name(&record.name)?).await?;
+        let challenge_location = locator.locate(message::parse_name(&record.name)?).await?;
 
-        if own.cname.is_none() || !provider.follows_cnames {
-            return self.create(record, own).await;
+        if challenge_location.cname.is_none() || !provider.follows_cnames {
+            return self.create(record, challenge_location).await;
         }
 
         // `*.example.com` often leads to a dynamic DNS service. A record at the name itself overrides that.
         let mut first_error = None;
-        if locator.is_from_wildcard(&own).await {
-            match self.create(record, own.clone()).await {
+        if locator.is_from_wildcard(&challenge_location).await {
+            match self.create(record, challenge_location.clone()).await {
                 Ok(created) => return Ok(created),
                 Err(error) => first_error = Some(error),
             }
         }
 
-        let at_target = async { self.create(record, locator.follow(own).await?).await };
+        let at_target = async { self.create(record, locator.follow(challenge_location).await?).await };
         at_target.await.map_err(|error| first_error.unwrap_or(error))
     }
 
@@ -159,7 +160,7 @@ impl DnsSolver {
         &self,
         record: &mut ChallengeRecord,
         location: RecordLocation,
-    ) -> Result<(TxtRecord, RecordLocation), DnsError> {
+    ) -> Result<(TxtRecordGuard, RecordLocation), DnsError> {
         record.name = location.name.to_string().to_ascii_lowercase();
         let is_new = !self.journal.contains(record);
         let guard = self.journal.insert(record).await.map_err(DnsError::Journal)?;

@@ -13,7 +13,7 @@ use overlay_routes::proxy::AcmeSettings;
 use tokio::net::TcpListener;
 
 use super::challenges::ChallengeResponse;
-use super::dns::{DnsError, DnsSolver, TxtRecord};
+use super::dns::{DnsError, DnsSolver, TxtRecordGuard};
 use super::error::{ErrorKind, OrderError};
 use super::manager::CertificateManager;
 use super::peers::{PeerChannel, PeerRequest, PeerResponse};
@@ -75,7 +75,7 @@ struct RealNetwork {
 }
 
 impl RemoteAccess for RealNetwork {
-    type TxtRecord = TxtRecord;
+    type TxtRecord = TxtRecordGuard;
 
     fn fingerprint(&self) -> &str {
         &self.channel.fingerprint
@@ -93,7 +93,7 @@ impl RemoteAccess for RealNetwork {
         &self,
         settings: &AcmeSettings,
         response: &ChallengeResponse,
-    ) -> Result<PublishedRecord<TxtRecord>, OrderError> {
+    ) -> Result<PublishedRecord<TxtRecordGuard>, OrderError> {
         Ok(self.solver.present(settings, &response.name, &response.key_authorization).await?)
     }
 

@@ -1,4 +1,6 @@
 //! The exchanges that a client and a server play, in terms that fit both versions of HTTP.
+//!
+//! The transparency tests play them with and without the proxy, to check that it passes messages through.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -103,7 +105,7 @@ pub(super) struct BodyPart {
 
 impl ScriptedExchange {
     /// The simplest first exchange of a script.
-    pub(super) fn get() -> Self {
+    pub(super) fn simple_get() -> Self {
         let mut request = MessageHead::new("GET /");
         request.add("Host", "web");
         request.add(INDEX_HEADER, "0");

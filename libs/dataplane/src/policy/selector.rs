@@ -1,4 +1,6 @@
 //! From a rule's selectors to the addresses they stand for.
+//!
+//! A [`HostResolver`] looks up the names: those of networks, services and devices as well as those of hosts.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -64,6 +66,7 @@ impl AddressSet {
 #[derive(Debug)]
 pub(super) struct ResolvedNames {
     prefixes: HashMap<Selector, Option<Vec<Prefix>>>,
+    /// The selectors of hosts that have not been granted their names. Such a host gets no rights by its name.
     withheld: HashSet<Selector>,
 }
 
@@ -119,7 +122,8 @@ pub(super) fn resolve(
         Selector::Any => Some(AddressSet::Any),
         // Its addresses differ for each source, and none of them is this host's or a container's.
         Selector::Domain(_) => None,
-        // It changes the default.
+        // `published closed` matches no addresses. It closes the published ports that no rule opens, which are
+        // otherwise open by default.
         Selector::Published => None,
         Selector::Prefix(prefix) => Some(AddressSet::Prefixes(vec![*prefix])),
         Selector::Host(name) => match hosts.prefixes(name) {
@@ -139,8 +143,9 @@ pub(super) fn resolve(
         },
         // These are the local addresses; others with the label are looked up for each packet.
         Selector::Label { key, value } => {
-            let carrying = hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
-            Some(AddressSet::Prefixes(carrying.map(Prefix::host).collect()))
+            let labelled_addresses =
+                hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
+            Some(AddressSet::Prefixes(labelled_addresses.map(Prefix::host).collect()))
         }
         Selector::Device(name) => match hosts.device(name) {
             Some(prefixes) => (!prefixes.is_empty()).then_some(AddressSet::Prefixes(prefixes)),

@@ -21,7 +21,9 @@ use super::placeholder;
 /// The kinds that have keys with a changed default, and that 0.3.0 knew.
 const KINDS: [DefinitionKind; 3] = [DefinitionKind::SITE, DefinitionKind::DELEGATION, DefinitionKind::SERVICE_RULES];
 
-/// Returns the active text of a version, with all that it means written out.
+/// Returns the text of a version that is in effect at `now_ms`, which depends on whether its trial is still running.
+///
+/// If the version was imported from an older release, the defaults that have changed since are written into the text.
 #[must_use]
 pub fn text_at<'a>(store: &Definitions, entry: &'a DefinitionEntry, now_ms: u64) -> Option<Cow<'a, str>> {
     entry.text_at(now_ms).map(|text| with_old_defaults(store, entry, text, now_ms))

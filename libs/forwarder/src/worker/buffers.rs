@@ -5,7 +5,7 @@ use super::MAX_PACKET;
 /// Buffers for single packets and for super-packets, in bytes.
 const SIZES: [usize; 2] = [2048, MAX_PACKET + 1];
 /// Most spare buffers of each size: 5 MiB in all.
-const SPARE: [usize; 2] = [512, 64];
+const MAX_SPARE: [usize; 2] = [512, 64];
 
 /// A packet in a buffer from the pool.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl PooledPacket {
 pub(super) struct BufferPool([Vec<Box<[u8]>>; 2]);
 
 impl BufferPool {
-    /// Bytes of memory that a packet of this length would take; `None` if it is longer than any.
+    /// Bytes of memory that a packet of this length would take; `None` if it is longer than the largest buffer.
     pub(super) fn capacity_for(len: usize) -> Option<usize> {
         SIZES.into_iter().find(|size| len <= *size)
     }
@@ -44,7 +44,7 @@ impl BufferPool {
         spare.unwrap_or_else(|| vec![0; capacity].into_boxed_slice())
     }
 
-    /// Copies a packet, given in parts; `None` if it is longer than any.
+    /// Copies a packet, given in parts; `None` if it is longer than the largest buffer.
     pub(super) fn copy<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]> + Clone) -> Option<PooledPacket> {
         let len = parts.clone().map(<[u8]>::len).sum();
         let mut buffer = self.take(Self::capacity_for(len)?);
@@ -70,7 +70,7 @@ impl BufferPool {
     /// Returns a packet's buffer to the pool.
     pub(super) fn recycle(&mut self, packet: PooledPacket) {
         let class = usize::from(packet.capacity() > SIZES[0]);
-        if self.0[class].len() < SPARE[class] {
+        if self.0[class].len() < MAX_SPARE[class] {
             self.0[class].push(packet.buffer);
         }
     }

@@ -38,7 +38,7 @@ pub(super) struct RecordJournal {
 
 /// Keeps a record in the DNS. Dropping it has the record removed in the background.
 #[derive(Debug)]
-pub(crate) struct TxtRecord {
+pub(crate) struct TxtRecordGuard {
     _use: OwnedRwLockReadGuard<()>,
 }
 
@@ -80,10 +80,10 @@ impl RecordJournal {
     }
 
     /// Saves a record that is about to be created. If it is being removed, this waits for that first.
-    pub(super) async fn insert(&self, record: &ChallengeRecord) -> io::Result<TxtRecord> {
+    pub(super) async fn insert(&self, record: &ChallengeRecord) -> io::Result<TxtRecordGuard> {
         let file = file_name(record);
         let users = self.entries.lock().get(&file).map(|entry| Arc::clone(&entry.users)).unwrap_or_default();
-        let guard = TxtRecord { _use: Arc::clone(&users).read_owned().await };
+        let guard = TxtRecordGuard { _use: Arc::clone(&users).read_owned().await };
 
         let saved = SavedRecord { record: record.clone(), created_ms: unix_ms() };
         self.storage.save(&file, &saved)?;

@@ -79,7 +79,7 @@ impl Host {
         sleep(4 * TICK).await;
     }
 
-    async fn present(&self) -> Result<PublishedRecord<TxtRecord>, DnsError> {
+    async fn present(&self) -> Result<PublishedRecord<TxtRecordGuard>, DnsError> {
         self.solver.present(&self.settings, "*.apps.example.test", "token.account").await
     }
 
