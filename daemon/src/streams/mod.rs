@@ -58,7 +58,7 @@ pub(crate) fn open_listener(config: &Config, descriptors: &DescriptorStore) -> R
     })
 }
 
-/// Starts the thread of the streams. After [`ShutdownMode::Gently`] it makes no new ones, and asks its callers to call again.
+/// Starts the thread of the streams. After [`ShutdownMode::Graceful`] it makes no new ones, and asks its callers to call again.
 ///
 /// # Errors
 /// When no thread can be started.
