@@ -289,9 +289,16 @@ impl Contacts {
     ///
     /// A member calls a host that is down at all its addresses, and either copy may be read first when the host returns. Following
     /// the other family would move the pair there and back. The host's own first rounds soon show whether that is needed.
-    pub(super) fn defers_other_family(&self, peers: &mut Peers, introducer: &Introducer, now: Instant) -> bool {
-        let Introducer { host, from, .. } = *introducer;
-        let Some(peer) = peers.get_mut(&host) else { return false };
+    ///
+    /// A replay is never deferred: it must not leave a hint, and [`Introducer::accept`] refuses and counts it.
+    pub(super) fn defers_other_family(&self, transport: &mut Transport, introducer: &Introducer, now: Instant) -> bool {
+        let Introducer { host, from, stamp, .. } = *introducer;
+        let before = transport.newest_before_removal(host);
+        let Some(peer) = transport.peers.get_mut(&host) else { return false };
+        if peer.contact.newest_seen.max(before).is_some_and(|newest| stamp <= newest) {
+            return false;
+        }
+
         let is_other_family = peer.address().is_some_and(|usual| usual.is_ipv4() != from.is_ipv4());
         if !is_other_family || StreamId::at(from).is_some() {
             return false;

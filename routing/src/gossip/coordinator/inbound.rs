@@ -210,7 +210,8 @@ impl Gossip {
                 return;
             }
         };
-        if self.contacts.defers_other_family(&mut self.transport.peers, &introducer, now) {
+        if self.contacts.defers_other_family(&mut self.transport, &introducer, now) {
+            self.transport.outbox.counters.received += 1;
             return;
         }
         // The certificate comes first, because it makes an unknown host a member.

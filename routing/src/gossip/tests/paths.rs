@@ -374,6 +374,24 @@ fn call_over_the_other_family_does_not_move_a_host_that_returns() {
 }
 
 #[test]
+fn replayed_call_over_the_other_family_is_counted_as_a_replay() {
+    let mut sim = dual(2, 5);
+    sim.restart(1);
+    let before = sim.sent.len();
+    sim.run_until(SECOND, |sim| sim.all_up());
+    let is_call = |to: &SocketAddr, bytes: &[u8]| {
+        *to == address(0) && matches!(Envelope::parse(bytes), Ok(Envelope::Introduce { .. }))
+    };
+    let (_, _, call) = sim.sent[before..].iter().find(|(_, to, bytes)| is_call(to, bytes)).expect("a call").clone();
+
+    let now = sim.now;
+    let gossip = &mut sim.nodes[0].gossip;
+    let replayed = gossip.counters().replayed;
+    gossip.handle_datagram("[2001:db8::66]:7".parse().expect("an address"), &call, now);
+    assert_eq!(gossip.counters().replayed, replayed + 1);
+}
+
+#[test]
 fn host_that_returns_without_its_first_family_takes_the_other_at_once() {
     for seed in 0..20 {
         let mut sim = return_to_a_call_over_ipv6(seed, &[address(0), address(1)]);
