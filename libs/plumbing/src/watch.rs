@@ -17,6 +17,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::new_links::NewLinks;
@@ -25,6 +26,12 @@ use crate::{PlumbingConfig, PlumbingError, Tables, netfilter, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;
+
+/// The receive buffer for nft notifications. The kernel uses it only while they are queued.
+///
+/// This thread reads nothing while its own `nft` runs, and a start alone causes about 900 notifications. An overrun has to count as
+/// somebody else's change, which rewrites our tables and ends the fast path's overlap after a restart.
+const NFT_BUFFER_BYTES: usize = 4 << 20;
 
 /// Multicast groups of changes to the settings of interfaces: `RTNLGRP_IPV4_NETCONF` and `RTNLGRP_IPV6_NETCONF`.
 const NETCONF_GROUPS: [u32; 2] = [24, 25];
@@ -186,6 +193,10 @@ fn watch_nft(
 ) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    // In a user namespace, the size is capped by `net.core.rmem_max`.
+    if set_socket_recv_buffer_size_force(socket.socket_ref(), NFT_BUFFER_BYTES).is_err() {
+        set_socket_recv_buffer_size(socket.socket_ref(), NFT_BUFFER_BYTES)?;
+    }
     socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
     tokio::spawn(async move {
         loop {

@@ -93,6 +93,23 @@ fn policy_that_changes_right_after_a_restart_ends_the_flows_of_the_last_run() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn programs_of_the_last_run_outlast_the_new_daemons_own_nft_changes() {
+    let Some(site) = site::ipip() else { return };
+    let _logs = site.lab.logs_on_failure();
+    // The listing has the id of the program.
+    let program = || site.sh("h1", "tc filter show dev overlay0 egress");
+    site.carried_pair(Protocol::Udp);
+    let before = program();
+
+    site.lab.kill_daemon("h1").unwrap();
+    let started = Instant::now();
+    start(&site, &[]);
+    wait_for("the new daemon's program", LIMIT, || (program() != before).then_some(())).unwrap();
+    assert!(started.elapsed() >= OVERLAP, "the programs were replaced after {:?}", started.elapsed());
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn stream_goes_on_while_the_daemon_is_killed_and_started_three_seconds_later() {
     const DOWN: Duration = Duration::from_secs(3);
     let Some(site) = site::ipip() else { return };
