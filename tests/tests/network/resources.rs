@@ -29,7 +29,8 @@ fn memory_that_a_flood_has_taken_is_returned() {
         return;
     }
     let overlay = start("memory", 2);
-    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
+    let from = overlay.container("h1c1");
+    let to = overlay.container("h2c1");
     assert!(overlay.passes("h1c1", to.v4.into()));
     let receiver = udp_socket(to.view.namespace(), (to.v4, 0).into()).unwrap();
     let sender = segmenting_socket(from.view.namespace());

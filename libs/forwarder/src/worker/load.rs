@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn only_large_packets_after_a_pause_are_new_traffic() {
-        let (start, mut meter) = (Instant::now(), LoadMeter::default());
+        let start = Instant::now();
+        let mut meter = LoadMeter::default();
         let mut turn = |len, ms| {
             meter.handle_packet(len, 1);
             meter.end_turn(start + Duration::from_millis(ms))
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn load_ends_once_although_light_traffic_goes_on() {
-        let (start, mut meter) = (Instant::now(), LoadMeter::default());
+        let start = Instant::now();
+        let mut meter = LoadMeter::default();
         meter.handle_packet(60_000, 45);
         meter.end_turn(start);
 

@@ -334,6 +334,8 @@ impl Worker {
                 WorkerEvent::BuffersFreed
             }
         };
+        // Both events only hasten something. If the queue is full, the paths are checked at the driver's next beat, and the heap is
+        // trimmed after the next load.
         let _ = self.shared.events.try_send(event);
     }
 
