@@ -224,6 +224,7 @@ impl ClientLimiter {
         ranking.evict_for(newcomer)
     }
 
+    /// Each [`Allocation`] describes a connection or request as a candidate for eviction.
     fn allocations(&self, resource: LimitedResource) -> Vec<Allocation> {
         match resource {
             LimitedResource::Connections => self.connection_permits.members().iter().map(Allocation::from).collect(),

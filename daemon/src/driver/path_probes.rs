@@ -53,7 +53,7 @@ impl PathProbes {
                 let (before, has_sent, after) = path.advance(parts, every, now);
                 starts_left -= usize::from(has_sent && !path.is_checking);
                 has_changed |= before != after;
-                record(&parts.events, &path.member.name, before, after);
+                log_changes(&parts.events, &path.member.name, before, after);
             }
         }
         has_changed
@@ -64,7 +64,9 @@ impl PathProbes {
 struct LivePath<'a> {
     member: &'a MemberView,
     peer: Arc<TunnelPeer>,
+    /// The path as the kernel describes it. Any change starts a new check.
     probed: ProbedPath,
+    /// The source and destination addresses of the echo requests.
     ends: (IpAddr, IpAddr),
     is_checking: bool,
 }
@@ -105,22 +107,24 @@ pub(super) fn echo_ends(host_info: &StaticHostInfo, member: &MemberView) -> Opti
     })
 }
 
+/// Builds a round's echo requests, grouped in *runs*: batches that are sent together with segmentation offload (GSO).
 fn packets(round: &EchoRound, ends: (IpAddr, IpAddr), packet_path: &PacketPath) -> Vec<Vec<Vec<u8>>> {
-    let mut place = 0;
+    let mut position = 0;
     let mut packet = |probe| {
-        place += 1;
-        probe::padded_request(ends, packet_path.shared.probe_id, probe, place)
+        position += 1;
+        probe::padded_request(ends, packet_path.shared.probe_id, probe, position)
     };
     round.iter().map(|run| run.iter().copied().filter_map(&mut packet).collect()).collect()
 }
 
-fn record(events: &EventLog, name: &str, before: PathFindings, after: PathFindings) {
+fn log_changes(events: &EventLog, name: &str, before: PathFindings, after: PathFindings) {
     let events = &events;
     match after.path_mtu {
         same if same == before.path_mtu => {}
         Some(mtu) => events.warn("path-mtu", Some(name), format!("packets above {mtu} bytes are lost on the path")),
         None => events.info("path-mtu", Some(name), "packets as large as the route allows arrive again"),
     }
+    // `Spoiled` means that the path loses GSO batches.
     match (before.runs == RunDelivery::Spoiled, after.runs == RunDelivery::Spoiled) {
         (false, true) => {
             events.warn("segmentation-off", Some(name), "batched datagrams are lost; sending them one by one")

@@ -1,5 +1,7 @@
 //! Saves the membership whenever it changes, and retries until it is on disk. It does the same for a boot epoch that
 //! could not be written at the start. Nothing waits for it.
+//!
+//! The *boot epoch* is a saved number that tells a host's runs apart in gossip.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -204,12 +204,12 @@ impl Upgrades {
     }
 
     /// The service that would end with this daemon, if a successor with these control groups is not part of it.
-    pub(crate) fn unit_without(&self, cgroups: &str) -> Option<&str> {
+    pub(crate) fn unit_not_containing(&self, cgroups: &str) -> Option<&str> {
         self.unit.as_ref().map(|unit| unit.name.as_str()).filter(|name| unit::name_in(cgroups) != Some(name))
     }
 }
 
-/// The control groups of this process, for [`Upgrades::unit_without`].
+/// The control groups of this process, for [`Upgrades::unit_not_containing`].
 pub(crate) fn own_cgroups() -> String {
     unit::own_cgroup()
 }

@@ -47,11 +47,12 @@ impl PacketPath {
 
     /// Applies a snapshot, for the workers and for the flows in the kernel.
     pub(crate) fn apply(&self, snapshot: Arc<Snapshot>) {
-        // A worker closes the connections that are older than such rules.
+        // Request rules are the policy's HTTP (layer 7) rules. A worker closes the connections that predate them.
         let has_request_rules = snapshot.tables.policy.has_request_rules();
 
         self.shared.snapshot.store(snapshot);
         self.offloader.revise();
+        // `waits_for_labels` has one bit for each worker that holds packets until labels arrive.
         if has_request_rules || self.shared.waits_for_labels.load(Ordering::Relaxed) != 0 {
             self.workers.notify_tables_changed();
         }

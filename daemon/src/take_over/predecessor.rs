@@ -1,5 +1,12 @@
 //! The running daemon's side of a take-over: it hands the host over to its successor, watches the successor's probation,
 //! and takes the host back if it fails.
+//!
+//! - The *link* carries the messages and descriptors of the hand-over.
+//! - The *sibling connection* is a second connection between the same two daemons, for packets. WireGuard sessions cannot
+//!   be exported, so the successor passes datagrams of the old sessions to this daemon, which decrypts ("opens") them.
+//! - A *run* lasts from a start to a stop, as the other members see it. A take-over side by side continues the run in a
+//!   new process, with the same [`RunConstants`]. Taking the host back begins a new run.
+//! - The *boot epoch* is a saved number that tells a host's runs apart in gossip.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -42,10 +49,13 @@ const STARTED_WITHIN: Duration = Duration::from_secs(15);
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long a successor on probation may be silent. It reports twice a second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A predecessor that is told to stop opens its sessions' datagrams at least this long after the switch.
+/// A predecessor that is told to stop still decrypts its sessions' datagrams for at least this long after the switch.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 /// How long a successor that has failed may take to let go of the host.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// No limit on the learned DNS names that are sent with a copy of the flows.
+const ALL_NAMES: usize = usize::MAX;
 
 /// A daemon that wants to take over.
 #[derive(Debug)]
@@ -89,6 +99,7 @@ pub(crate) enum ProbationOutcome {
 pub(crate) struct TakeBackState {
     /// The next boot epoch must be above the versions of the successor's records.
     pub(crate) least_epoch: u64,
+    /// The edge addresses that this host was announcing at the switch.
     pub(crate) announced: AnnouncedAddresses,
 }
 
@@ -99,7 +110,7 @@ pub(crate) struct HandOverSource {
 }
 
 impl Successor {
-    /// Hears a caller out. Returns `None` if it is not a successor, has failed to start, or cannot replace this daemon.
+    /// Reads and checks a caller's hello. Returns `None` if it is not a successor, has failed to start, or cannot replace this daemon.
     pub(crate) async fn greet(caller: HandOverClient, upgrades: &Arc<Upgrades>, events: &EventLog) -> Option<Self> {
         let link = Arc::new(HandOverLink::new(caller.stream).ok()?);
         let process = caller.pid.and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
@@ -113,7 +124,7 @@ impl Successor {
         };
         let is_child = upgrades.begin_hand_over(caller.pid);
         let hello = hello.map_err(|error| error.to_api("a successor's request was refused"));
-        let hello = hello.and_then(|hello| match upgrades.unit_without(&hello.cgroups) {
+        let hello = hello.and_then(|hello| match upgrades.unit_not_containing(&hello.cgroups) {
             Some(unit) => Err(ApiError::new(
                 Code::TakeOver,
                 "a successor was refused",
@@ -167,16 +178,20 @@ impl Successor {
     }
 
     /// Passes the locks and the control socket on, after everything else has stopped, and watches the probation.
+    ///
+    /// `reachable_members` are the members that this daemon's data probes reached. The successor must reach them too.
     pub(crate) async fn replace_stopped(
         &mut self,
         why: String,
-        reached: Vec<HostId>,
+        reachable_members: Vec<HostId>,
         (descriptors, server): (&DescriptorStore, &ControlServer),
         signals: &mut Signals,
     ) -> ProbationOutcome {
         overlay_config::durable::forbid_writes();
+        // The successor will serve the socket files, so this daemon must not remove them.
         descriptors.share_files();
-        let offered = self.offer(HandOverMode::Stopped(why), reached, (descriptors, server), None).await;
+        let offered = self.offer(HandOverMode::Stopped(why), reachable_members, (descriptors, server), None).await;
+        // The offer included copies of the idle control connections, which are the successor's to serve.
         server.idle.lock().clear();
         match offered {
             Ok(()) => self.watch(signals, || {}).await,
@@ -186,20 +201,21 @@ impl Successor {
 
     /// Gives the successor all that it asks for, up to the switch. The caller has stopped everything that writes.
     ///
-    /// Returns what is known of the run if the workers have stopped, and the error if the take-over has failed.
+    /// The first result is `Some` if the workers may have stopped, so that a failure requires taking the host back.
+    /// With `None`, this daemon still carries the packets. The second result says whether the hand-over has succeeded.
     pub(crate) async fn serve(
         &mut self,
-        (version, run, reached): (u16, RunConstants, Vec<HostId>),
+        (version, run, reachable_members): (u16, RunConstants, Vec<HostId>),
         source: HandOverSource,
         sockets: (&DescriptorStore, &ControlServer),
         signals: &mut Signals,
     ) -> (Option<TakeBackState>, Result<(), ApiError>) {
         let offered = async {
-            let (sibling, end) =
+            let (sibling, successor_end) =
                 SiblingConnection::pair().map_err(|error| failure("no hand-over could begin", error))?;
             let sibling = Arc::new(sibling);
             source.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
-            self.offer(HandOverMode::Running(version, Box::new(run)), reached, sockets, Some(end))
+            self.offer(HandOverMode::Running(version, Box::new(run)), reachable_members, sockets, Some(successor_end))
                 .await
                 .map(|()| sibling)
         };
@@ -207,6 +223,8 @@ impl Successor {
             Ok(sibling) => sibling,
             Err(error) => return (None, Err(error)),
         };
+
+        // The link blocks, so another thread answers. A signal to stop is only noted, and does not interrupt the hand-over.
         let link = Arc::clone(&self.link);
         let mut answering = spawn_blocking(move || {
             let mut take_back_state = None;
@@ -223,10 +241,12 @@ impl Successor {
         }
     }
 
+    /// Sends the stored descriptors, the successor's end of the sibling connection and the idle control connections,
+    /// and then the offer itself.
     async fn offer(
         &self,
-        handing: HandOverMode,
-        reached: Vec<HostId>,
+        mode: HandOverMode,
+        reachable_members: Vec<HostId>,
         (descriptors, server): (&DescriptorStore, &ControlServer),
         sibling: Option<OwnedFd>,
     ) -> Result<(), ApiError> {
@@ -239,7 +259,12 @@ impl Successor {
         let (software, state_formats) = (crate::process::release::software(), crate::storage::STATE_FORMATS);
         let (link, offer) = (
             Arc::clone(&self.link),
-            HandOverMessage::Offer(HandOverOffer { software, state_formats, reached, handing }),
+            HandOverMessage::Offer(HandOverOffer {
+                software,
+                state_formats,
+                reached: reachable_members,
+                handing: mode,
+            }),
         );
         let sent = spawn_blocking(move || link.send_descriptors(&all).and_then(|()| link.send(&offer))).await;
         sent.map_err(|error| failure(ERROR_SUMMARY, error))?.map_err(|error| error.to_api(ERROR_SUMMARY))
@@ -248,7 +273,7 @@ impl Successor {
     /// Watches the probation to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the probation early.
     pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> ProbationOutcome {
         let mut on_proof = Some(on_proof);
-        let error = 'trial: loop {
+        let error = 'probation: loop {
             let (link, timeout) =
                 (Arc::clone(&self.link), self.running_since.map_or(STARTED_WITHIN, |_| SILENCE_TIMEOUT));
             let mut next = spawn_blocking(move || link.receive_message(timeout));
@@ -264,8 +289,10 @@ impl Successor {
                     self.is_proven = true;
                     on_proof.take().into_iter().for_each(|call| call());
                 }
-                Ok(_) => break 'trial HandOverError::unexpected_message().to_api("the successor failed its probation"),
-                Err(error) => break 'trial error.to_api("the successor failed its probation"),
+                Ok(_) => {
+                    break 'probation HandOverError::unexpected_message().to_api("the successor failed its probation");
+                }
+                Err(error) => break 'probation error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
             if self.is_proven && lasted >= PROBATION || self.must_stop && lasted >= DRAIN_TIME {
@@ -318,7 +345,8 @@ fn report(link: &HandOverLink, error: &ApiError, upgrades: &Upgrades, events: &E
 }
 
 impl HandOverSource {
-    /// Answers the successor up to the switch. Sets `take_back_state` as soon as the workers have been told to stop.
+    /// Answers the successor up to the switch. Sets `take_back_state` just before the workers are told to stop,
+    /// so that the caller has it even if a later step fails.
     fn answer(
         &self,
         link: &HandOverLink,
@@ -326,45 +354,58 @@ impl HandOverSource {
         take_back_state: &mut Option<TakeBackState>,
     ) -> Result<(), HandOverError> {
         let (path, deadline) = (&*self.packet_path, Instant::now() + PREPARED_WITHIN);
-        let (mut copy, mut occasion, mut least_epoch) = (FlowCopy::begin(path), SaveReason::First, 0);
-        // It is started now, because the first datagrams for it come within microseconds of the switch.
+        let mut flow_copy = FlowCopy::begin(path);
+        let mut reason = SaveReason::First;
+        let mut least_epoch = 0;
+
+        // This thread decrypts for the successor. It is started now, because the first datagrams for it come within microseconds of the switch.
         let shared = Arc::clone(&path.shared);
-        let opener = std::thread::Builder::new().name("take-over".into());
-        opener.spawn(move || open_for_successor(&shared, &sibling)).map_err(HandOverError::Io)?;
+        let decrypt_thread = std::thread::Builder::new().name("take-over".into());
+        decrypt_thread.spawn(move || open_for_successor(&shared, &sibling)).map_err(HandOverError::Io)?;
+
+        // The successor prepares: it asks for the state and the flows, perhaps repeatedly, while packets still pass here.
         loop {
             match link.receive_message(STEP_WITHIN)? {
                 _ if Instant::now() > deadline => return Err(HandOverError::Silent(PREPARED_WITHIN)),
                 HandOverMessage::AskState => {
-                    let state = self.save(std::mem::replace(&mut occasion, SaveReason::Update))?;
+                    let state = self.save(std::mem::replace(&mut reason, SaveReason::Update))?;
                     least_epoch = least_epoch_after(&state);
                     link.send(&HandOverMessage::State(state))?;
                 }
-                HandOverMessage::AskFlows => copy.send(link, usize::MAX)?,
+                HandOverMessage::AskFlows => flow_copy.send(link, ALL_NAMES)?,
                 HandOverMessage::Switch => break,
                 _ => return Err(HandOverError::unexpected_message()),
             }
         }
+
+        // The switch: the workers stop, and no packet passes until the successor carries on.
         let take_back_state =
             take_back_state.insert(TakeBackState { least_epoch, announced: AnnouncedAddresses::new() });
         if !path.workers.hand_over(STEP_WITHIN) {
             return Err(HandOverError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
         }
-        let sent = copy.send(link, MAX_NAMES_AT_SWITCH);
-        // Another handshake would move its peer back.
+        // Only a limited number of learned DNS names is sent now, to keep the pause short. An error is returned further
+        // down, once `take_back_state` is complete.
+        let sent = flow_copy.send(link, MAX_NAMES_AT_SWITCH);
+        // Both daemons have the same static key. Another handshake from here would move the peer from the successor's
+        // session back to one of this daemon's.
         let _ = path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STEP_WITHIN);
         let state = self.save(SaveReason::Last)?;
         take_back_state.announced = crate::driver::terms(&state.elections, Instant::now());
         sent?;
         link.send(&HandOverMessage::State(state))?;
-        copy.send(link, usize::MAX)
+
+        // The learned names that were over the limit follow after the switch.
+        flow_copy.send(link, ALL_NAMES)
     }
 
-    fn save(&self, occasion: SaveReason) -> Result<Box<SavedDriver>, HandOverError> {
+    /// Asks the director for a snapshot of the driver's state, and waits for it.
+    fn save(&self, reason: SaveReason) -> Result<Box<SavedDriver>, HandOverError> {
         let (done, saved) = oneshot::channel();
         let saved = self
             .director
             .changes
-            .blocking_send(DirectorRequest::Save(occasion, done))
+            .blocking_send(DirectorRequest::Save(reason, done))
             .ok()
             .and_then(|()| saved.blocking_recv().ok());
         saved.ok_or_else(|| HandOverError::Io(std::io::Error::other("the director of the running daemon has ended")))
@@ -372,6 +413,8 @@ impl HandOverSource {
 }
 
 /// A boot epoch above the versions that a successor reaches during its probation.
+///
+/// It leaves room for one new version of this host's gossip records per millisecond of probation.
 fn least_epoch_after(state: &SavedDriver) -> u64 {
     state.gossip.first_version().saturating_add(PROBATION.as_millis() as u64)
 }

@@ -1,4 +1,5 @@
 //! The connections between controllers: a standby's link to the leader, and whatever one relays to the feeder.
+//! The *feeder* is the controller that sends the routes to the proxies.
 //!
 //! They use the proxies' port and certificate. Neighbouring releases meet here during an upgrade, so messages may only gain fields.
 
@@ -77,7 +78,7 @@ impl ControllerPeers {
             send(&mut stream, &PeerHello { proof: self.identity.proof.clone(), purpose }).await?;
             Ok(stream)
         };
-        self.unless_silent(Duration::ZERO, connecting).await
+        self.with_peer_timeout(Duration::ZERO, connecting).await
     }
 
     /// Passes a proxy's session on, until either side ends it. The feeder checks the token.
@@ -97,16 +98,16 @@ impl ControllerPeers {
 
     /// Keeps a link to whoever else holds the Lease.
     pub(super) async fn follow_leader(&self) -> Infallible {
-        let mut last_missed = None;
+        let mut last_unreachable_leader = None;
         loop {
             if let LeaseHolder::Peer(leader) = self.lease_holder() {
                 let ended = self.report_to(leader).await;
                 let was_linked = self.controller.change_role(|role| role.named_feeder.take().is_some());
                 if let Err(error) = ended
-                    && (was_linked || last_missed != Some(leader))
+                    && (was_linked || last_unreachable_leader != Some(leader))
                 {
                     tracing::warn!(%leader, %error, "the leader does not answer; if it runs, check the NetworkPolicies");
-                    last_missed = Some(leader);
+                    last_unreachable_leader = Some(leader);
                 }
             }
             sleep(REPORT_EVERY).await;
@@ -123,7 +124,7 @@ impl ControllerPeers {
         let directing = async {
             let mut last_compared = None;
             while self.lease_holder() == LeaseHolder::Here {
-                let report: StandbyReport = self.unless_silent(Duration::ZERO, receive(&mut stream)).await?;
+                let report: StandbyReport = self.with_peer_timeout(Duration::ZERO, receive(&mut stream)).await?;
                 controller.handle_translation(report.translation_time);
                 let tolerance = controller.max_silence();
                 controller.change_role(|role| role.handle_report(id, &report, tolerance, Instant::now()));
@@ -131,7 +132,7 @@ impl ControllerPeers {
                 let feeder = if let Feeder::Peer(standby) = controller.feeder() { standby } else { self.address };
                 let holders = self.correction(&report, &mut last_compared);
                 let directive = LeaderDirective { feeder, holders, translation_time: controller.translation_time() };
-                self.unless_silent(Duration::ZERO, send(&mut stream, &directive)).await?;
+                self.with_peer_timeout(Duration::ZERO, send(&mut stream, &directive)).await?;
             }
             Ok(())
         };
@@ -167,7 +168,7 @@ impl ControllerPeers {
                 receive_at_most(&mut stream, MAX_UPDATE_BYTES).await
             };
             let LeaderDirective { feeder, holders, translation_time } =
-                self.unless_silent(STANDBY_MARGIN, exchange).await?;
+                self.with_peer_timeout(STANDBY_MARGIN, exchange).await?;
             controller.handle_translation(translation_time);
 
             let feeder = if feeder == self.address { Feeder::Here } else { Feeder::Peer(feeder) };
@@ -188,7 +189,11 @@ impl ControllerPeers {
     }
 
     /// Waits for a peer until `margin` before the limit of silence. A translation during the wait may raise that limit.
-    async fn unless_silent<T>(&self, margin: Duration, exchange: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    async fn with_peer_timeout<T>(
+        &self,
+        margin: Duration,
+        exchange: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
         let began = Instant::now();
         let mut exchange = pin!(exchange);
         while let Some(remaining) = self.controller.max_silence().checked_sub(began.elapsed() + margin) {

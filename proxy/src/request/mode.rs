@@ -8,7 +8,7 @@ pub(crate) use crate::tables::ClientNetwork;
 /// has [the ticket's current meaning](crate::tickets::ResolvedTicket), because the policy can change between two requests.
 #[derive(Debug)]
 pub(crate) enum ProxyMode<MeshClient> {
-    /// Serving the sites of plain hosts.
+    /// Serving sites outside Kubernetes, to a client that came through a port of the host or through the overlay.
     Site(ClientNetwork),
     /// Serving the listeners at one port of a Kubernetes Gateway.
     Gateway { port: u16 },

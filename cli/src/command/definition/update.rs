@@ -85,7 +85,8 @@ pub(crate) fn send(
 
     let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
     match context.call(call::definition::Write(request.clone())) {
-        // Any host may repeat an edge address that is active. Only the requests for a single kind allow that.
+        // Any host may submit an active edge address again, unchanged. Only the older API, which has separate requests
+        // for each kind of definition, allows that.
         Err(CliError::Api(error))
             if error.code == Code::Permission.name() && changes_nothing && request.source == ChangeSource::Command =>
         {

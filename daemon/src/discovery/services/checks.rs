@@ -48,11 +48,12 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
         for due in due {
             let (parts, queue) = (Arc::clone(parts), Arc::clone(&queue));
             tokio::spawn(async move {
-                let is_guarded = probe::target(&due.probe).is_some_and(|at| {
+                // While the policy has HTTP rules, a check of a local container is marked as the daemon's own traffic.
+                let needs_socket_mark = probe::target(&due.probe).is_some_and(|at| {
                     let tables = &parts.packet_path.shared.snapshot.load().tables;
                     tables.policy.has_request_rules() && tables.is_own_container(at.ip())
                 });
-                let mark = is_guarded.then(|| parts.settings.config.load().plumbing.mark_socket);
+                let mark = needs_socket_mark.then(|| parts.settings.config.load().plumbing.mark_socket);
                 let Some((health, mut output)) = queue.run(&due, probe::run(&due.probe, due.timeout, mark)).await
                 else {
                     return;

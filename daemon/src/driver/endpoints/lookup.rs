@@ -35,14 +35,14 @@ const FOREIGN_SILENCE: Duration = Duration::from_secs(180);
 /// The result of a lookup.
 type LookupResult = (HostName, Result<Vec<SocketAddr>, String>);
 
-/// The state of the peers behind a name.
+/// The state of the peers behind a name, which decides when it is looked up. If several apply, the last variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerActivity {
     /// They answer: nothing is looked up.
     Responsive,
     /// They are quiet, perhaps for lack of traffic: the address is kept if the name still resolves to it.
     Idle,
-    /// The name is this host's own.
+    /// The name is this host's own, so no peer is behind it: it is looked up regularly.
     Own,
     /// They do not answer: another address that the name has is tried.
     Silent,
@@ -62,9 +62,9 @@ struct NameResolution {
     selected: Vec<SocketAddr>,
     /// The reason why the last lookup gave no such address.
     failure: Option<String>,
-    is_asked: bool,
+    is_in_flight: bool,
     next: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl EndpointLookups {
@@ -85,25 +85,25 @@ impl EndpointLookups {
 
     /// The names to look up now. Names not in `needed` are forgotten.
     fn due(&mut self, needed: &BTreeMap<HostName, PeerActivity>, now: Instant) -> Vec<HostName> {
-        self.names.retain(|name, known| needed.contains_key(name) || known.is_asked);
+        self.names.retain(|name, known| needed.contains_key(name) || known.is_in_flight);
         for (name, activity) in needed {
             let known = self.names.entry(name.clone()).or_insert(NameResolution {
                 activity: *activity,
                 address: None,
-                is_asked: false,
+                is_in_flight: false,
                 next: now,
-                pause: BACKOFF.0,
+                backoff: BACKOFF.0,
                 selected: Vec::new(),
                 failure: None,
             });
             known.activity = *activity;
             if *activity == PeerActivity::Responsive && known.address.is_some() {
-                known.pause = BACKOFF.0;
+                known.backoff = BACKOFF.0;
             }
         }
-        let in_flight = self.names.values().filter(|known| known.is_asked).count();
+        let in_flight = self.names.values().filter(|known| known.is_in_flight).count();
         let is_due = |known: &NameResolution| {
-            !known.is_asked
+            !known.is_in_flight
                 && known.next <= now
                 && (known.activity != PeerActivity::Responsive || known.address.is_none())
         };
@@ -113,20 +113,20 @@ impl EndpointLookups {
         due.truncate(MAX_CONCURRENT_LOOKUPS.saturating_sub(in_flight));
         due.into_iter()
             .map(|(name, known)| {
-                known.is_asked = true;
+                known.is_in_flight = true;
                 name.clone()
             })
             .collect()
     }
 
     /// Stores a lookup result. `is_fit` says whether an address is usable as an endpoint.
-    fn take(&mut self, found: LookupResult, is_fit: impl Fn(SocketAddr) -> bool, now: Instant) {
+    fn store_result(&mut self, found: LookupResult, is_fit: impl Fn(SocketAddr) -> bool, now: Instant) {
         let (name, found) = found;
         let Some(known) = self.names.get_mut(&name) else { return };
-        known.is_asked = false;
-        known.next = now + known.pause;
+        known.is_in_flight = false;
+        known.next = now + known.backoff;
         let longest = if known.activity == PeerActivity::Own { MAX_OWN_BACKOFF } else { BACKOFF.1 };
-        known.pause = (known.pause * 2).min(longest);
+        known.backoff = (known.backoff * 2).min(longest);
         let mut addresses = match found {
             Ok(addresses) => addresses,
             // A failed lookup keeps the last address.
@@ -155,21 +155,21 @@ impl EndpointLookups {
         known.address = next.copied().or(known.address);
     }
 
-    /// Applies lookup results, and resolves the names of silent peers again. `published` are the needed names of
+    /// Applies lookup results, and resolves the names of silent peers again. `advertised_names` are the needed names of
     /// `node.endpoints`, here and on members.
     pub(super) fn resolve_names(
         &mut self,
         parts: &DriverParts,
         gossip: &mut Gossip,
-        published: BTreeMap<HostName, PeerActivity>,
+        advertised_names: BTreeMap<HostName, PeerActivity>,
         now: Instant,
     ) {
         let config = parts.settings.config.load_full();
         while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
-            self.take(found, |address| config.is_underlay(address.ip()), now);
+            self.store_result(found, |address| config.is_underlay(address.ip()), now);
         }
         let mut needed = activities(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
-        for (name, activity) in published {
+        for (name, activity) in advertised_names {
             let worst = needed.entry(name).or_insert(activity);
             *worst = activity.max(*worst);
         }
@@ -179,7 +179,7 @@ impl EndpointLookups {
         let due = self.due(&needed, now);
         let (answer, _) = self.answers.get_or_insert_with(|| mpsc::channel(2 * MAX_CONCURRENT_LOOKUPS));
         for name in due {
-            ask(name, answer.clone(), Arc::clone(&parts.director.underlay_changed));
+            spawn_lookup(name, answer.clone(), Arc::clone(&parts.director.underlay_changed));
         }
         let mut resolved = (*config).clone();
         if resolved.apply_resolved_names(|name| self.address(name)) {
@@ -246,8 +246,8 @@ fn activities(
 }
 
 /// Looks a name up on a thread of its own.
-fn ask(name: HostName, answer: mpsc::Sender<LookupResult>, wake: Arc<Notify>) {
-    let (asked, refused) = (name.clone(), answer.clone());
+fn spawn_lookup(name: HostName, answer: mpsc::Sender<LookupResult>, wake: Arc<Notify>) {
+    let (asked, failure_sender) = (name.clone(), answer.clone());
     let resolve = move || {
         let found = overlay_resolver::lookup(&name.host, name.port).map_err(|error| error.to_string());
         // The receiver is gone when this host leaves its cluster.
@@ -255,7 +255,7 @@ fn ask(name: HostName, answer: mpsc::Sender<LookupResult>, wake: Arc<Notify>) {
         wake.notify_one();
     };
     if let Err(error) = std::thread::Builder::new().name("lookup".to_owned()).spawn(resolve) {
-        let _ = refused.try_send((asked, Err(error.to_string())));
+        let _ = failure_sender.try_send((asked, Err(error.to_string())));
     }
 }
 
@@ -287,7 +287,11 @@ mod tests {
             let due = self.lookups.due(&BTreeMap::from([(name("h2"), activity)]), self.now);
             for asked in &due {
                 let found = answer.map(|all| all.iter().map(|last| address(*last)).collect()).map_err(str::to_owned);
-                self.lookups.take((asked.clone(), found), |address| address.ip() != self::address(66).ip(), self.now);
+                self.lookups.store_result(
+                    (asked.clone(), found),
+                    |address| address.ip() != self::address(66).ip(),
+                    self.now,
+                );
             }
             !due.is_empty()
         }
@@ -361,7 +365,7 @@ mod tests {
             (0..20).map(|at| (name(&format!("h{at}")), PeerActivity::Silent)).collect();
         let first = lookups.due(&needed, now);
         assert_eq!((first.len(), lookups.due(&needed, now).len()), (MAX_CONCURRENT_LOOKUPS, 0));
-        lookups.take((first[0].clone(), Ok(vec![address(1)])), |_| true, now);
+        lookups.store_result((first[0].clone(), Ok(vec![address(1)])), |_| true, now);
         let next = lookups.due(&needed, now);
         assert!(next.len() == 1 && !first.contains(&next[0]), "{next:?}");
         assert!(lookups.due(&BTreeMap::new(), now).is_empty());

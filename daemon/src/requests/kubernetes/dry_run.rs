@@ -23,9 +23,9 @@ pub(crate) async fn run(
     request: DryRunRequest,
 ) -> Result<Response, ApiError> {
     let guard = Arc::clone(&history_task.history.dry_run_lock).lock_owned().await;
-    let recollection = history_task.snapshot().await;
+    let snapshot = history_task.snapshot().await;
     let tables = state.receiver.lock().tables().policy().cloned();
-    let (Some(recollection), Some(tables)) = (recollection, tables) else {
+    let (Some(snapshot), Some(tables)) = (snapshot, tables) else {
         return Err(ApiError::new(
             Code::Unsupported,
             "this host keeps no history of flows",
@@ -36,17 +36,18 @@ pub(crate) async fn run(
     let work = move || {
         // The lock is held until the work ends, even if the caller hangs up.
         let _guard = guard;
-        Response::PolicyTrial(judge(&tables, request, recollection))
+        // Despite its name, this response is a dry run: no policy is applied.
+        Response::PolicyTrial(evaluate(&tables, request, snapshot))
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| internal("the policies could not be tried", error))
 }
 
-fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: HistorySnapshot) -> DryRunResult {
-    let HistorySnapshot { watched, flows, missed } = recollection;
+fn evaluate(tables: &PolicyTables, request: DryRunRequest, snapshot: HistorySnapshot) -> DryRunResult {
+    let HistorySnapshot { watched, flows, missed } = snapshot;
     let dry_run = try_policies(tables, request.policies, request.nodes, flows);
     let (mut listed, mut not_listed) = (BTreeMap::<_, DryRunFlow>::new(), 0);
     for finding in dry_run.findings {
-        let (connections, flow) = (finding.flow.connections, tried_flow(finding));
+        let (connections, flow) = (finding.flow.connections, to_api_flow(finding));
         let key = (flow.effect, [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone));
         if let Some(known) = listed.get_mut(&key) {
             (known.sent, known.received) = (known.sent + flow.sent, known.received + flow.received);
@@ -71,7 +72,7 @@ fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: HistorySna
     }
 }
 
-fn tried_flow(DryRunFinding { flow, effect, why }: DryRunFinding) -> DryRunFlow {
+fn to_api_flow(DryRunFinding { flow, effect, why }: DryRunFinding) -> DryRunFlow {
     DryRunFlow {
         effect: match effect {
             ChangeEffect::Forbidden => DryRunEffect::Forbidden,

@@ -215,7 +215,7 @@ impl<'a> ClusterModel<'a> {
             .with_learned(None, &Fib::default())
             .with_served(ServedPorts::new(registered, &rules, &names))
             .with_published(self.hosts.values().filter_map(published_port_table).collect())
-            .with_exposed(&ports::unmasked_targets(&self.ports))
+            .with_exposed(&ports::targets_without_snat(&self.ports))
             .with_devices(device_table)
             .with_proxies(proxies)
     }

@@ -55,9 +55,10 @@ pub(super) fn external_ports<'a>(
             && !Prefix::host(address).is_reserved()
             && !node.pool.iter().chain(node.pods).chain(service_ranges).any(|range| range.contains(address))
     };
-    let open = external.addresses.iter().filter(|it| !external.balancer_addresses.contains(it)).map(|it| (*it, None));
+    let unrestricted =
+        external.addresses.iter().filter(|it| !external.balancer_addresses.contains(it)).map(|it| (*it, None));
     let balanced = external.balancer_addresses.iter().map(|it| (*it, external.balancer_sources.as_deref()));
-    let addresses = open.chain(balanced).filter(|(address, _)| is_usable(*address));
+    let addresses = unrestricted.chain(balanced).filter(|(address, _)| is_usable(*address));
     let node_ports = external.node_ports.iter().filter(|it| it.name == port.name && it.protocol == port.protocol);
     node_ports
         .filter(|it| !node.is_underlay(it.protocol, it.port))
@@ -69,8 +70,9 @@ pub(super) fn external_ports<'a>(
 }
 
 /// The endpoint to which the kernel sends outside clients itself, given the endpoints on this node: one with `hostNetwork`, unless a pod
-/// serves too. Its answers do not pass the daemon, which would therefore have to mask the client.
+/// serves too. Its answers do not pass the daemon, which would therefore have to replace the client's address (SNAT).
 pub(super) fn direct_target(local: &[PortTarget<'_>], node: ThisNode<'_>) -> Option<SocketAddr> {
+    // Only the endpoints that accept new flows count.
     let serving = || local.iter().filter(|it| it.share == FlowEligibility::New).map(|it| it.address);
     serving().next().filter(|_| !serving().any(|it| node.is_pod(it.ip())))
 }

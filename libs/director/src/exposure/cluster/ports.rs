@@ -1,4 +1,9 @@
 //! Collects the ports that hosts forward: published ports, public addresses, NodePorts and the addresses of load balancers.
+//!
+//! The exposure report can describe the cluster as it is, or as it would be after a proposed change. `cluster.variant` has
+//! the definitions of the version being described, while `cluster.context` always has the current state.
+//!
+//! A port's `mask` is not a netmask: it is the source address that replaces the client's (SNAT).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,6 +20,15 @@ use overlay_wire::service::{ServiceDefinition, ServicePort};
 use super::{ClusterHost, ClusterModel};
 use crate::exposure::ranges::all_addresses;
 use crate::exposure::report::ForwardedPort;
+
+/// The position of the host's own address in its prefix.
+const HOST_ADDRESS_INDEX: u128 = 1;
+/// The position, in a host's prefix, of the SNAT source for the clients of public addresses.
+const PUBLIC_SNAT_ADDRESS_INDEX: u128 = 3;
+/// The port number shown for a service that has no ports yet.
+const NO_PORT: u16 = 0;
+/// The protocol number that goes with [`NO_PORT`].
+const NO_PROTOCOL: u8 = 0;
 
 /// A forwarded port with its host.
 #[derive(Debug, Clone)]
@@ -50,12 +64,13 @@ pub(super) fn collect(cluster: &ClusterModel<'_>) -> Vec<HostedPort> {
 }
 
 /// The instances that see the addresses of a public address's clients.
-pub(super) fn unmasked_targets(ports: &[HostedPort]) -> Vec<OpenPort> {
-    let unmasked =
+pub(super) fn targets_without_snat(ports: &[HostedPort]) -> Vec<OpenPort> {
+    let without_snat =
         ports.iter().map(|it| &it.port).filter(|port| port.kind == EntryPointKind::Public && port.mask.is_none());
-    unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
+    without_snat.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
 }
 
+/// Converts a published port. A target that is not one of the host's containers sees the host's address as the source.
 fn from_published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort {
     let target = port.target.ip();
     let is_own_container = host.prefixes.iter().any(|prefix| prefix.contains(target));
@@ -66,11 +81,12 @@ fn from_published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort
         label: String::new(),
         targets: vec![port.target],
         sources: None,
-        mask: host.reserved_address(1, target).filter(|_| !is_own_container),
+        mask: host.reserved_address(HOST_ADDRESS_INDEX, target).filter(|_| !is_own_container),
         key: format!("published by {}", port.owner.split('/').next().unwrap_or_default()),
     }
 }
 
+/// One entry for each public address of the service `name` and each of its ports.
 fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses) -> Vec<HostedPort> {
     let service = service_in_variant(cluster, name);
     let mut ports = Vec::new();
@@ -78,16 +94,27 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses
     for address in &public.addresses {
         let found = cluster.context.edge.addresses.iter().find(|it| it.address == *address && it.name == name);
         let announcer = found.and_then(|it| it.announcer.as_ref());
+        // If no host announces the address, the first listed host stands in, or else this one.
         let candidate = announcer.or(public.hosts.first()).and_then(|name| cluster.host_named(name));
         let host = candidate.map_or(PrefixOwner::Local, |(owner, _)| owner);
-        let mask =
-            cluster.hosts[&host].reserved_address(3, *address).filter(|_| public.traffic != TrafficPolicy::Local);
+        let mask = cluster.hosts[&host]
+            .reserved_address(PUBLIC_SNAT_ADDRESS_INDEX, *address)
+            .filter(|_| public.traffic != TrafficPolicy::Local);
 
         let mut add = |number, protocol, targets| {
-            let at = SocketAddr::new(*address, number);
+            let listen_address = SocketAddr::new(*address, number);
+            // The report shows `key` as the setting that opened the port.
             let (label, key) = (name.to_owned(), "`public`".to_owned());
-            let port =
-                ForwardedPort { kind: EntryPointKind::Public, at, protocol, label, targets, sources: None, mask, key };
+            let port = ForwardedPort {
+                kind: EntryPointKind::Public,
+                at: listen_address,
+                protocol,
+                label,
+                targets,
+                sources: None,
+                mask,
+                key,
+            };
             let outage = announcer.is_none().then(|| "no host announces it".to_owned());
             ports.push(HostedPort { port, host, shown_hosts: announcer.into_iter().cloned().collect(), outage });
         };
@@ -98,13 +125,16 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &PublicAddresses
             add(port.port, port.protocol.number(), targets.collect());
         }
         if service.ports.is_empty() {
-            add(0, 0, Vec::new());
+            // A placeholder keeps the address in the report.
+            add(NO_PORT, NO_PROTOCOL, Vec::new());
         }
     }
     ports
 }
 
 /// A service with the definition that it has in this variant of the cluster.
+///
+/// It starts from the current catalogue, or from an empty service if the name is unknown, and then applies the variant's ports.
 fn service_in_variant(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
     let known = cluster.context.host.catalogue.services.get(name).map(|service| CatalogueService::clone(service));
     let mut service = known.unwrap_or_else(|| CatalogueService {
@@ -118,19 +148,20 @@ fn service_in_variant(cluster: &ClusterModel<'_>, name: &str) -> CatalogueServic
     });
 
     let key = DefinitionId::new(DefinitionKind::SERVICE, name);
-    let stored = ServiceDefinition::in_force(cluster.variant.definitions, &key, cluster.context.now_ms);
-    let has_defined_ports = ServiceDefinition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
+    let variant_definition = ServiceDefinition::in_force(cluster.variant.definitions, &key, cluster.context.now_ms);
+    let has_defined_ports_now = ServiceDefinition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
         .is_some_and(|definition| !definition.ports.is_empty());
-    match stored.filter(|definition| !definition.ports.is_empty()) {
+    match variant_definition.filter(|definition| !definition.ports.is_empty()) {
         Some(definition) => (service.ports, service.definition) = (definition.ports.clone(), definition),
-        // Without defined ports, a service has every port that one of its instances names.
-        None if has_defined_ports => {
-            let like = service.ports.first().cloned();
+        // The variant removes the defined ports. The service then has every port that one of its instances names.
+        None if has_defined_ports_now => {
+            let template_port = service.ports.first().cloned();
             let numbers = BTreeSet::from_iter(service.members.iter().map(|it| it.instance.port).filter(|it| *it != 0));
-            let port = |port| Some(ServicePort { port, target: 0, ..like.clone()? });
+            let port = |port| Some(ServicePort { port, target: 0, ..template_port.clone()? });
             service.ports = numbers.into_iter().filter_map(port).collect();
             service.definition.ports.clear();
         }
+        // Neither version defines ports, so the catalogue's are already right.
         None => {}
     }
     service
