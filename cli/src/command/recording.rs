@@ -110,7 +110,7 @@ impl ClusterRecordings {
     /// 0.5.0 did not count a lookup that no connection followed, and its recordings keep that meaning.
     fn count_breaks(&self, changed: &[ReplayedFlows]) -> usize {
         let counts_lookups = self.hosts_without_lookups().next().is_none();
-        changed.iter().filter(|it| it.fate.is_wanted() && (counts_lookups || !it.is_lookup())).count()
+        changed.iter().filter(|it| it.fate.should_be_allowed() && (counts_lookups || !it.is_lookup())).count()
     }
 }
 
@@ -319,7 +319,7 @@ pub(super) fn report(
 ) -> CliResult {
     let ReplayReport { mut changed, unknown } = replay;
     changed.sort_by_key(|it| (it.effect, !it.fate.should_be_allowed()));
-    let breaks = changed.iter().filter(|it| it.fate.should_be_allowed()).count();
+    let breaks = fetched.count_breaks(&changed);
     let is_known = unknown.is_empty() && fetched.gaps.is_empty();
 
     let (mut table, mut flows) = (TextTable::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
