@@ -92,7 +92,9 @@ impl PacketTracer {
     pub(crate) async fn to_domain(&self, test: &DomainTest) -> Result<DomainPath, ApiError> {
         let unknown = || not_found("container, host, service or domain", &test.to, "overlayctl endpoint list");
         let name = name_in(&test.to).filter(|_| self.is_domain(&test.to)).ok_or_else(unknown)?;
-        let source = self.own_container(&test.from).await?;
+        // Without the prefix, the name may be a mistyped container or a site. Callers look further if it is "not found".
+        let code = if test.to.starts_with(PREFIX) { Code::Invalid } else { Code::NotFound };
+        let source = self.own_container(&test.from, code).await?;
         let lookups = OwnLookups::new(&self.containers.name_state, &self.plumbing);
         let shared = &self.packet_path.shared;
         let addresses = shared.learned.addresses_of(self.containers.name_state.zone.load().links_of(&source));
@@ -156,12 +158,12 @@ impl PacketTracer {
     }
 
     /// The first address of a word that is one of this host's containers. Only their own host judges their queries.
-    async fn own_container(&self, word: &str) -> Result<IpAddr, ApiError> {
+    async fn own_container(&self, word: &str, refusal_code: Code) -> Result<IpAddr, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let candidates = self.candidates(word, PacketEnd::Source, &leases).await?;
         let snapshot = self.packet_path.shared.snapshot.load();
         let refused =
-            |why, next| ApiError::new(Code::Invalid, format!("no domain can be tested from {word}"), why, next);
+            |why, next| ApiError::new(refusal_code, format!("no domain can be tested from {word}"), why, next);
         if snapshot.tables.is_node {
             return Err(refused("pods ask the cluster's DNS", "trace one of the domain's addresses"));
         }
