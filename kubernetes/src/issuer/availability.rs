@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn condition_is_set_after_the_grace_period_and_cleared_at_once() {
-        assert_eq!(changes("up! up down down! up!"), ["n0 Works", "n2 Down", "n4 Works"]);
+        assert_eq!(changes("up! up down down! up!"), ["n0 Up", "n2 Down", "n4 Up"]);
         assert_eq!(changes("up up off flannel"), [""; 0]);
         assert_eq!(changes("up down"), ["n1 Down"]);
     }

@@ -32,8 +32,8 @@ fn home_server_runs_on_labels_one_login_and_one_certificate() -> Result<()> {
     let home = Home::start("home")?;
     let lab = home.lab();
     let _logs = lab.logs_on_failure();
-    // The containers end before the hosts do.
-    lab.expect_problems(&["SITE_UNSERVED"]);
+    // The containers end before the hosts do. The sites are closed until their set is defined, and that must not hide an early error.
+    lab.expect_problems(&["SITE_UNSERVED", "SITE_CLOSED"]);
     home.restart_h1()?;
     home.write_files(&oauth2_proxy)?;
     let _servers = home.start_servers()?;
