@@ -90,3 +90,11 @@ impl crate::kubernetes::TableReceiver {
         self.handle_last_chunk(position, changes)
     }
 }
+
+impl crate::edge::LegacyEdgeStore {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_force(&self) -> Vec<(String, overlay_wire::edge::EdgeDefinition)> {
+        self.active()
+    }
+}
