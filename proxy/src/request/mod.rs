@@ -39,7 +39,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Response, StatusCode, Version};
 use overlay_routes::{ProxyDefinition, Reason};
 use tokio::time::Instant;
@@ -162,6 +162,28 @@ async fn respond(
     let AuthPermission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
     let auth_cookie_count = cookies.len();
 
+    // Authentication may have replaced the client's session, so the proxy's own responses carry its cookies too.
+    let outcome = pass_on(context, route, body, identity, &mut cookies).await;
+    let mut response = outcome.unwrap_or_else(EarlyResponse::into_response);
+
+    // By default, an Ingress passes its authentication service's cookies on only with a success or a redirect.
+    if let Some(subrequest) = route.plan().subrequest()
+        && !subrequest.sets_cookies_on(response.status())
+    {
+        cookies.drain(..auth_cookie_count);
+    }
+    append_cookies(&mut response, cookies);
+    Ok(response)
+}
+
+/// Runs steps 5 and 6 for a request that has passed the guards. An affinity cookie is added to `cookies`.
+async fn pass_on(
+    context: &mut RequestContext<'_>,
+    route: &MatchedRoute,
+    body: RequestBody,
+    identity: HeaderMap,
+    cookies: &mut Vec<HeaderValue>,
+) -> Result<ProxyResponse, EarlyResponse> {
     let destination = ChosenBackend::choose(context, route);
     if let Some(fault) = forward::draw_fault(route.rule()) {
         Box::pin(forward::inject_fault(context, route.rule(), fault)).await?;
@@ -184,20 +206,12 @@ async fn respond(
     transform::request(context, route, destination.backend, identity)?;
     tunnel::offer_upgrade(&mut context.head.headers, route, destination.backend);
 
-    // A failure to fetch does not return early: its response gets the backend's headers and the cookies too.
-    let fetched = forward::fetch(context, route, &destination, &requester, &content, cache_key, &mut cookies).await;
+    // A failure to fetch does not return early: its response gets the backend's headers too.
+    let fetched = forward::fetch(context, route, &destination, &requester, &content, cache_key, cookies).await;
     let mut response = fetched.unwrap_or_else(EarlyResponse::into_response);
     if let Some(changes) = &destination.backend.response_headers {
         changes.apply(response.headers_mut());
     }
-
-    // By default, an Ingress passes its authentication service's cookies on only with a success or a redirect.
-    if let Some(subrequest) = route.plan().subrequest()
-        && !subrequest.sets_cookies_on(response.status())
-    {
-        cookies.drain(..auth_cookie_count);
-    }
-    append_cookies(&mut response, cookies);
     Ok(response)
 }
 

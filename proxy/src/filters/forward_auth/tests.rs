@@ -63,6 +63,17 @@ async fn session_cookie_reaches_the_client_and_no_shared_cache() {
     assert_eq!(proxy.request("GET web", &cookie).await.header("set-cookie"), "s=1");
 }
 
+#[tokio::test(start_paused = true)]
+async fn renewed_session_reaches_a_client_whose_upload_is_refused() {
+    let (mut proxy, backend) = serve(Kind::Site, &format!("{RULE}\nmax_body = '1KiB'"));
+    let _auth = proxy.add_backend("auth");
+
+    let response = proxy.request("PUT web", &["X-Respond: Set-Cookie: s=1", "Content-Length: 2000"]).await;
+    assert_eq!(response.verdict(), (413, "body_too_large"));
+    assert_eq!(response.header("set-cookie"), "s=1");
+    assert_eq!(backend.requests(), 0);
+}
+
 #[test]
 fn way_back_is_a_path_only_if_it_cannot_lead_to_another_host() {
     for (page, target, return_url) in [
