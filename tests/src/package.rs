@@ -10,14 +10,29 @@ use overlay_packaging::platform::Architecture;
 /// The variable that names a directory with a release's files, to use instead of the development build.
 const RELEASE: &str = "OVERLAY_RELEASE_DIR";
 
+/// The directory with the packages under test.
+///
+/// # Errors
+/// When no release is named, and the suite has not packed one.
+pub fn directory() -> Result<PathBuf> {
+    env::var_os(RELEASE).map_or_else(run_files::packages, |release| Ok(release.into()))
+}
+
+/// The Debian package for this machine's architecture in a directory.
+///
+/// # Errors
+/// When there is none.
+pub fn find_debian(directory: &Path) -> Result<PathBuf> {
+    find(directory, &format!("_{}.deb", Architecture::OWN.debian_name()))
+}
+
 /// Puts the Debian package into a directory.
 ///
 /// # Errors
 /// When there is none, or it cannot be copied.
-pub fn download(directory: &Path) -> Result<()> {
-    let release = env::var_os(RELEASE).map_or_else(run_files::packages, |release| Ok(release.into()))?;
-    let package = find(&release, &format!("_{}.deb", Architecture::OWN.debian_name()))?;
-    fs::copy(&package, directory.join(package.file_name().unwrap_or_default()))?;
+pub fn download(destination: &Path) -> Result<()> {
+    let package = find_debian(&directory()?)?;
+    fs::copy(&package, destination.join(package.file_name().unwrap_or_default()))?;
     Ok(())
 }
 

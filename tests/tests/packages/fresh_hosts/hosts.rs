@@ -11,6 +11,9 @@ use serde_json::Value;
 
 use super::terminal::{LIMIT, Terminal};
 
+/// The two machines, and one that stands for the outside.
+const HOSTS: usize = 3;
+
 /// Makes the user. Each login over SSH leaves the number of its server process in `/tmp/session`.
 const ADD_USER: &str = r#"
 printf '127.0.0.1 localhost\n192.0.2.1 h1\n192.0.2.2 h2\n192.0.2.3 h3\n' >/etc/hosts
@@ -51,7 +54,7 @@ impl Hosts {
         if !can_make_namespaces(subject) {
             return Ok(None);
         }
-        Self::boot_new(subject, boot).map(Some)
+        Self::boot_in(Self::create_lab(subject, HOSTS)?, boot).map(Some)
     }
 
     /// The same, with a cluster on h1. The package is no longer where it was installed from.
@@ -77,27 +80,34 @@ impl Hosts {
             return Ok(None);
         }
         let snapshot = run_files::once(name, |directory| {
-            let hosts = Self::boot_new("saved", Machine::boot_fresh)?;
+            let hosts = Self::boot_in(Self::create_lab("saved", HOSTS)?, Machine::boot_fresh)?;
             prepare(&hosts, directory)?;
             hosts.h2.save(&directory.join("h2"))?;
             hosts.h1.save(&directory.join("h1"))
         })?;
 
-        let hosts = Self::connect(subject, |lab, host| Machine::boot_saved(lab, host, &snapshot.join(host)))?;
+        let lab = Self::create_lab(subject, HOSTS)?;
+        let hosts = Self::connect(lab, |lab, host| Machine::boot_saved(lab, host, &snapshot.join(host)))?;
         Ok(Some((hosts, snapshot)))
     }
 
-    fn boot_new(subject: &str, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
-        let hosts = Self::connect(subject, |lab, host| add_user(boot(lab, host)?, host))?;
+    pub(super) fn create_lab(subject: &str, hosts: usize) -> Result<Lab> {
+        let lab =
+            Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(hosts), Binaries::for_tests()?)?;
+        // The machines are switched off one after the other.
+        lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
+        Ok(lab)
+    }
+
+    /// Like [`Hosts::boot_with`], in a lab that the test has prepared.
+    pub(super) fn boot_in(lab: Lab, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
+        let hosts = Self::connect(lab, |lab, host| add_user(boot(lab, host)?, host))?;
         download_package(&hosts.h1)?;
         Ok(hosts)
     }
 
-    /// Makes the lab, boots two machines that have the user, and lets the user log in from the first to the second.
-    fn connect(subject: &str, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
-        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
-        // The machines are switched off one after the other.
-        lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
+    /// Boots two machines that have the user, and lets the user log in from the first to the second.
+    fn connect(lab: Lab, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
         let h1 = boot(&lab, "h1")?;
         let h2 = boot(&lab, "h2")?;
 

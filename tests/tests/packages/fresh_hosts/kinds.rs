@@ -7,7 +7,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Lab, older, run_files, workspace};
+use overlay_netns_harness::{Lab, older, workspace};
 use overlay_tests::package;
 use overlay_tests::page::Step;
 
@@ -42,7 +42,8 @@ fn check(kind: &str, start: Start) -> Result<()> {
     let pebble = start_authority(&hosts, directory.path(), SITE)?;
 
     let ending = step(&hosts.h1, kind, "ending")?.trim().to_owned();
-    fs::copy(package::find(&run_files::packages()?, ".tar.gz")?, hosts.h1.path("/srv/new.tar.gz"))?;
+    let tarball = package::find(&package::directory()?, &format!("-{}.tar.gz", std::env::consts::ARCH))?;
+    fs::copy(tarball, hosts.h1.path("/srv/new.tar.gz"))?;
     if start == Start::LastRelease {
         let old_files = older::build_package(older::LAST_RELEASE)?.with_file_name("");
         fs::copy(package::find(&old_files, &ending)?, hosts.h1.path(&format!("/srv/old{ending}")))?;

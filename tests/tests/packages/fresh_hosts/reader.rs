@@ -62,12 +62,28 @@ impl Reader {
     pub(crate) fn after_quick_start(subject: &str) -> Result<Option<Self>> {
         let directory = tempfile::tempdir()?;
         let Some((hosts, authority)) = readme::start_site(subject, directory.path(), SITES)? else { return Ok(None) };
+        Self::with_laptop(hosts, authority, directory).map(Some)
+    }
+
+    /// The same on hosts that the test has booted, so it types the whole quick start.
+    pub(super) fn through_quick_start(hosts: Hosts) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let authority = readme::start_authority(&hosts, directory.path(), SITES)?;
+        for machine in [&hosts.h1, &hosts.h2] {
+            machine.sh(readme::IMPORT_IMAGE)?;
+        }
+        let (site_steps, _) = readme::read_steps()?;
+        site_steps.iter().try_for_each(|step| readme::follow(&hosts, step))?;
+        Self::with_laptop(hosts, authority, directory)
+    }
+
+    fn with_laptop(hosts: Hosts, authority: Helper, directory: tempfile::TempDir) -> Result<Self> {
         let (_, laptop_steps) = readme::read_steps()?;
         laptop_steps.iter().try_for_each(|step| readme::follow(&hosts, step))?;
 
         let reader = Self::beside(hosts, Some(authority), directory)?;
         reader.prepare_laptop()?;
-        Ok(Some(reader))
+        Ok(reader)
     }
 
     pub(crate) fn lab(&self) -> &Lab {

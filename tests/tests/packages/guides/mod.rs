@@ -9,3 +9,6 @@ mod lab;
 mod links;
 mod quick_starts;
 mod walks;
+
+pub(crate) use coverage::Elsewhere;
+pub(crate) use walks::SIX_GUIDES;

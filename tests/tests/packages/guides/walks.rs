@@ -44,6 +44,18 @@ pub(crate) struct Walk {
 }
 
 const AFTER_QUICK_START: Walk = Walk { continues: true, given: &[], parts: &[], problems: &[] };
+/// The path that the manual's index recommends.
+pub(crate) const SIX_GUIDES: Walk = Walk {
+    parts: &[
+        COMPOSE,
+        ("docs/guide/sites.md", &[]),
+        ("docs/guide/devices.md", &[]),
+        ("docs/guide/policy.md", &[]),
+        ("docs/guide/changes.md", &[]),
+        ("docs/guide/upgrade.md", &[]),
+    ],
+    ..AFTER_QUICK_START
+};
 /// Without `setup`, nothing opens Docker's forward chain.
 const BY_HAND: Walk =
     Walk { continues: false, given: &[("h1", PACKAGE), ("h2", PACKAGE)], parts: &[], problems: &["FORWARD_DROPPED"] };
@@ -64,17 +76,7 @@ macro_rules! walks {
 }
 
 walks! {
-    path_from_the_quick_start_works_as_written: "gp", Walk {
-        parts: &[
-            COMPOSE,
-            ("docs/guide/sites.md", &[]),
-            ("docs/guide/devices.md", &[]),
-            ("docs/guide/policy.md", &[]),
-            ("docs/guide/changes.md", &[]),
-            ("docs/guide/upgrade.md", &[]),
-        ],
-        ..AFTER_QUICK_START
-    };
+    path_from_the_quick_start_works_as_written: "gp", SIX_GUIDES;
     services_and_the_mesh_work_as_written: "gs", Walk {
         parts: &[
             COMPOSE,

@@ -7,8 +7,8 @@ use overlay_control::api::{EntryPoint, EntryPointKind, ExposureReport};
 use overlay_netns_harness::machine::Machine;
 use overlay_tests::exposure::{carries, leads_to};
 
-use super::CONTAINER_PORTS;
 use super::scan::{Place, Way};
+use super::survey::CONTAINER_PORTS;
 
 /// The callers of the scan, each with its word for `--from`.
 const SOURCES: [(&str, &str); 6] = [

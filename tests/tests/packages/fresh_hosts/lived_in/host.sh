@@ -65,10 +65,10 @@ serve() { # serve NAME NETWORK OPTION...
 
 start_bridge_projects() {
     [ $engine != none ] || return 0
-    mkdir -p /srv/image/bin
-    cp /usr/bin/busybox /srv/image/bin
-    for program in sh httpd; do ln -s busybox /srv/image/bin/$program; done
-    tar -C /srv/image -c . | $engine import - busybox
+    mkdir -p /srv/own-image/bin
+    cp /usr/bin/busybox /srv/own-image/bin
+    for program in sh httpd; do ln -s busybox /srv/own-image/bin/$program; done
+    tar -C /srv/own-image -c . | $engine import - busybox
 
     $engine network create --ipv6 --subnet 172.30.1.0/24 --subnet fd30:1::/64 bridge1
     serve bridge1 bridge1 -p 8001:80 -p 5441:5432

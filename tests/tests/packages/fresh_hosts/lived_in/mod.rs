@@ -11,29 +11,22 @@
 //! | `device` | A laptop, behind the stranger's kind of address |
 
 mod exposure;
+mod guides;
 mod scan;
+mod survey;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{IpAddr, TcpListener};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, netns, newest, older, run_files, workspace};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, newest, older, workspace};
 use overlay_tests::Laptop;
 use overlay_tests::{lab_name, package};
 
-use self::scan::{Place, Way, scan};
+use self::scan::{Way, scan};
+use self::survey::{Survey, Wishes, caller, has, is_far};
 use super::terminal::LIMIT;
-
-const CONTAINER_PORTS: [u16; 2] = [80, 5432];
-/// The ports of the host's own servers, the published ones, and the daemon's.
-const HOST_PORTS: [u16; 9] = [22, 7000, 8001, 5441, 8080, 5442, 53, 8500, 51821];
-/// The containers from which connections are opened. The others are like one of these.
-const CALLERS: [&str; 4] = ["bridge1", "internal", "overlay1", "overlay2"];
-/// How long the ways that must answer may take after an event.
-const SETTLING: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Copy)]
 struct Kind {
@@ -44,19 +37,35 @@ struct Kind {
     projects: usize,
 }
 
+impl Kind {
+    /// Boots h1, and gives it the owner's firewall, server and projects.
+    fn boot_in_use(self, lab: &Lab) -> Result<Machine> {
+        let mut machine = (self.boot)(lab, "h1")?;
+        if self.firewall == "ufw" {
+            machine.copy_in(&newest::unpacked_from("trixie")?, "usr etc", "/")?;
+        }
+        fs::copy(workspace().join("tests/tests/packages/fresh_hosts/lived_in/host.sh"), machine.path("/root/host.sh"))?;
+        self.step(&machine, "prepare")?;
+        machine.reboot()?;
+        self.step(&machine, "start_bridge_projects")?;
+        Ok(machine)
+    }
+
+    fn step(self, machine: &Machine, name: &str) -> Result<String> {
+        let Kind { engine, firewall, projects, .. } = self;
+        machine.sh(&format!("sh -eu /root/host.sh {engine} {firewall} {projects} {name}"))
+    }
+}
+
 const DOCKER_26: Kind = Kind { boot: Machine::boot_fresh, engine: "docker", firewall: "iptables", projects: 10 };
 const DOCKER_28: Kind = Kind { boot: Machine::boot_with_only_docker, ..DOCKER_26 };
 const PODMAN: Kind = Kind { boot: Machine::boot_varied, engine: "podman", ..DOCKER_26 };
 const NEVER_FORWARDED: Kind = Kind { engine: "none", projects: 2, ..DOCKER_26 };
 
 struct Host {
-    kind: Kind,
     machine: Machine,
-    /// The places outside the host.
-    others: Vec<Place>,
-    before: BTreeSet<Way>,
+    survey: Survey,
     is_member: bool,
-    _servers: Vec<TcpListener>,
     laptop: Option<Laptop>,
     lab: Lab,
 }
@@ -69,55 +78,18 @@ impl Host {
         }
         let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(5), Binaries::for_tests()?)?;
         lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
-        let others = connect_neighbours(&lab)?;
-        let listen =
-            |place: &Place| netns::within(place.namespace.as_deref().unwrap(), || Ok(TcpListener::bind("[::]:80")?));
-        let servers = others.iter().filter(|place| !place.ports.is_empty()).map(listen).collect::<Result<Vec<_>>>()?;
-        for server in &servers {
-            // Nobody accepts, so the queue must hold every connection of a test.
-            socket2::SockRef::from(server).listen(4096)?;
-        }
-
-        let machine = (kind.boot)(&lab, "h1")?;
-        if kind.firewall == "ufw" {
-            machine.copy_in(&newest::unpacked_from("trixie")?, "usr etc", "/")?;
-        }
-        fs::copy(workspace().join("tests/tests/packages/fresh_hosts/lived_in/host.sh"), machine.path("/root/host.sh"))?;
-        let mut host = Self {
-            kind,
-            machine,
-            others,
-            before: BTreeSet::new(),
-            is_member: false,
-            _servers: servers,
-            laptop: None,
-            lab,
-        };
-        host.step("prepare")?;
-        host.machine.reboot()?;
-        host.step("start_bridge_projects")?;
-
-        // A server may be slow to start, so the scan counts once two agree.
-        let mut earlier = None;
-        while earlier.as_ref() != Some(&host.before) {
-            let now = scan(&host.places()?)?;
-            earlier = Some(std::mem::replace(&mut host.before, now)).filter(|ways| !ways.is_empty());
-        }
-        ensure!(
-            [22, 7000].iter().any(|port| has(&host.before, "friend", "host-eth0", *port)),
-            "the scan finds nothing: {:?}",
-            host.before
-        );
-        Ok(Some(host))
+        let mut survey = Survey::connect(&lab, kind, "h3")?;
+        let machine = kind.boot_in_use(&lab)?;
+        survey.record(&machine)?;
+        Ok(Some(Self { machine, survey, is_member: false, laptop: None, lab }))
     }
 
     fn step(&self, name: &str) -> Result<String> {
-        let Kind { engine, firewall, projects, .. } = self.kind;
-        self.machine.sh(&format!("sh -eu /root/host.sh {engine} {firewall} {projects} {name}"))
+        self.survey.kind.step(&self.machine, name)
     }
 
     fn install(&self, files: &std::path::Path) -> Result<String> {
-        fs::copy(package::find(files, ".deb")?, self.machine.path("/srv/overlayd.deb"))?;
+        fs::copy(package::find_debian(files)?, self.machine.path("/srv/overlayd.deb"))?;
         self.machine.sh("dpkg --force-unsafe-io -i /srv/overlayd.deb 2>&1")
     }
 
@@ -132,97 +104,57 @@ impl Host {
         self.lab.ctl_ok("h2", &["join", token, "--name", "h2", "--timeout", "60s"])?;
         let namespace = self.lab.add_namespace("member")?.namespace().to_owned();
         self.lab.ctl_ok("h2", &["endpoint", "add", "member", "--netns", &namespace])?;
-        self.others.push(caller("member", &namespace));
+        self.survey.others.push(caller("member", &namespace));
 
         let file = self.machine.sh("overlayctl device add laptop --network default --endpoint 192.0.2.1")?;
         let namespace = self.lab.view("h5")?.namespace().to_owned();
         self.laptop = Some(Laptop::up(&namespace, &file)?);
-        self.others.push(caller("device", &namespace));
+        self.survey.others.push(caller("device", &namespace));
         self.is_member = true;
         Ok(())
     }
 
     fn reboot(&mut self) -> Result<()> {
         self.machine.reboot()?;
-        if self.kind.engine == "none" && self.is_member {
+        if self.survey.kind.engine == "none" && self.is_member {
             self.machine.until("overlayctl wait ready", LIMIT)?;
             self.step("start_overlay_projects")?;
         }
         Ok(())
     }
 
-    fn places(&self) -> Result<Vec<Place>> {
-        let mut places = self.others.clone();
-        for line in self.step("places")?.lines() {
-            let words: Vec<&str> = line.split(' ').collect();
-            let [name, namespace, addresses @ ..] = &words[..] else { bail!("no place: {line}") };
-            places.push(Place {
-                name: (*name).to_owned(),
-                namespace: CALLERS.contains(name).then(|| self.machine.path(namespace).display().to_string()),
-                addresses: addresses.iter().map(|address| address.parse()).collect::<Result<_, _>>()?,
-                ports: if name.starts_with("host-") { HOST_PORTS.to_vec() } else { CONTAINER_PORTS.to_vec() },
-            });
-        }
-        Ok(places)
+    fn wishes(&self) -> Wishes {
+        Wishes { promised: if self.is_member { &PROMISED } else { &[] }, is_asked_for }
     }
 
-    /// Scans until all that must answer does. Returns the ways that nobody has asked for, in any of those scans.
     fn holes(&self, event: &str) -> Result<BTreeSet<Way>> {
-        let began = Instant::now();
-        let mut holes = BTreeSet::new();
-        loop {
-            // Containers come and go while an engine starts.
-            let now = self.places().and_then(|places| scan(&places));
-            holes.extend(now.iter().flatten().filter(|way| !self.is_asked_for(way)).cloned());
-            let missing = now.map(|now| {
-                let lost = self.before.difference(&now).map(|way| format!("{way:?}"));
-                let promised = PROMISED.iter().filter(|(from, to, port)| self.is_member && !has(&now, from, to, *port));
-                lost.chain(promised.map(|way| format!("{way:?}"))).collect::<Vec<_>>()
-            });
-            if missing.as_ref().is_ok_and(Vec::is_empty) {
-                return Ok(holes);
-            }
-            if began.elapsed() > SETTLING {
-                bail!("after {event}, these do not answer: {missing:#?}\n{}", self.state());
-            }
-        }
+        self.survey.holes(&self.machine, self.wishes(), event)
     }
 
     fn check(&self, event: &str) -> Result<()> {
-        let holes = self.holes(event)?;
-        ensure!(holes.is_empty(), "after {event}, these are open: {holes:#?}\n{}", self.state());
-        Ok(())
+        self.survey.check(&self.machine, self.wishes(), event)
     }
 
     fn check_exposure(&self) -> Result<()> {
-        let places = self.places()?;
+        let places = self.survey.places(&self.machine)?;
         exposure::compare(&self.machine, &places, &scan(&places)?)
     }
+}
 
-    fn state(&self) -> String {
-        let script = "overlayctl status || true; iptables -S; ip6tables -S FORWARD; grep . /proc/sys/net/ipv?/conf/all/forwarding";
-        self.machine.sh(script).unwrap_or_else(|error| error.to_string())
-    }
+fn is_asked_for(way: &Way) -> bool {
+    let Way { from, to, port, is_ipv4 } = way;
+    let is_overlay = from.starts_with("overlay");
 
-    fn is_asked_for(&self, way: &Way) -> bool {
-        let Way { from, to, port, is_ipv4 } = way;
-        // Outside the overlay, the member and the device are neighbours like any other.
-        let is_far = from == "member" || from == "device";
-        let as_before = Way { from: if is_far { "stranger".to_owned() } else { from.clone() }, ..way.clone() };
-        let is_overlay = from.starts_with("overlay");
-
-        self.before.contains(&as_before)
-            || match (to.as_str(), port) {
-                ("overlay1", _) => is_far,
-                ("friend" | "lan", _) => is_overlay,
-                ("host-overlay0", 53) => is_overlay || from == "bridge1" || from == "device",
-                ("host-overlay0", 8500) => is_overlay,
-                ("host-overlay0", 8080 | 5442) => is_overlay || from == "member",
-                (_, 8080) => from != "internal",
-                // The owner's rule is about IPv4 on the first card.
-                (_, 5442) => from != "internal" && !(*is_ipv4 && (is_far || from == "stranger")),
-                _ => false,
-            }
+    match (to.as_str(), port) {
+        ("overlay1", _) => is_far(from),
+        ("friend" | "lan", _) => is_overlay,
+        ("host-overlay0", 53) => is_overlay || from == "bridge1" || from == "device",
+        ("host-overlay0", 8500) => is_overlay,
+        ("host-overlay0", 8080 | 5442) => is_overlay || from == "member",
+        (_, 8080) => from != "internal",
+        // The owner's rule is about IPv4 on the first card.
+        (_, 5442) => from != "internal" && !(*is_ipv4 && (is_far(from) || from == "stranger")),
+        _ => false,
     }
 }
 
@@ -237,47 +169,9 @@ const PROMISED: [(&str, &str, u16); 7] = [
     ("overlay1", "lan", 80),
 ];
 
-fn has(ways: &BTreeSet<Way>, from: &str, to: &str, port: u16) -> bool {
-    ways.iter().any(|way| way.from == from && way.to == to && way.port == port && way.is_ipv4)
-}
-
-fn caller(name: &str, namespace: &str) -> Place {
-    Place { name: name.to_owned(), namespace: Some(namespace.to_owned()), addresses: Vec::new(), ports: Vec::new() }
-}
-
-/// Gives the host its second card, and routes all of its networks through it.
-fn connect_neighbours(lab: &Lab) -> Result<Vec<Place>> {
-    let name_of = |host: &str| anyhow::Ok(lab.view(host)?.namespace().to_owned());
-    let host = name_of("h1")?;
-    let lan = lab.add_namespace("lan")?.namespace().to_owned();
-    let switch = lab.switch().namespace().to_owned();
-    netns::ip(&format!("-n {host} link add eth1 type veth peer name eth0 netns {lan}"))?;
-    for (namespace, link, number) in [(&host, "eth1", 1), (&lan, "eth0", 2)] {
-        netns::ip(&format!("-n {namespace} address add 198.51.100.{number}/24 dev {link}"))?;
-        netns::ip(&format!("-n {namespace} address add 2001:db8:1::{number}/64 dev {link} nodad"))?;
-        netns::ip(&format!("-n {namespace} link set {link} up"))?;
-    }
-    netns::ip(&format!("-n {lan} route add default via 198.51.100.1"))?;
-    netns::ip(&format!("-n {lan} route add ::/0 via 2001:db8:1::1"))?;
-
-    let h1 = lab.host("h1")?;
-    for network in ["172.30.0.0/16", "198.51.100.0/24", "10.52.0.0/16", "fd30::/16", "2001:db8:1::/64", "fd52::/48"] {
-        let gateway: IpAddr = if network.contains(':') { h1.underlay_v6().into() } else { h1.underlay_v4().into() };
-        netns::ip(&format!("-n {switch} route add {network} via {gateway} dev h1 onlink"))?;
-    }
-
-    let friend = lab.host("h4")?;
-    let server = |name, namespace: &str, addresses| Place { addresses, ports: vec![80], ..caller(name, namespace) };
-    Ok(vec![
-        caller("stranger", &name_of("h3")?),
-        server("friend", &name_of("h4")?, vec![friend.underlay_v4().into(), friend.underlay_v6().into()]),
-        server("lan", &lan, vec!["198.51.100.2".parse()?, "2001:db8:1::2".parse()?]),
-    ])
-}
-
 fn check_life(subject: &str, kind: Kind) -> Result<()> {
     let Some(mut host) = Host::lived_in(subject, kind)? else { return Ok(()) };
-    host.install(&run_files::packages()?)?;
+    host.install(&package::directory()?)?;
     host.check("the installation")?;
     host.join()?;
     host.check("setup")?;
@@ -307,7 +201,7 @@ fn upgraded(subject: &str, kind: Kind) -> Result<Option<(Host, String)>> {
     host.reboot()?;
     ensure!(has(&host.holes("the last release")?, "stranger", "lan", 80), "the control");
 
-    let said = host.install(&run_files::packages()?)?;
+    let said = host.install(&package::directory()?)?;
     Ok(Some((host, said)))
 }
 
@@ -315,7 +209,7 @@ fn upgraded(subject: &str, kind: Kind) -> Result<Option<(Host, String)>> {
 #[ignore = "needs the lab: cargo lab test"]
 fn sample_opens_nothing_and_names_the_owners_rules() -> Result<()> {
     let Some(mut host) = Host::lived_in("lived", Kind { projects: 2, ..DOCKER_26 })? else { return Ok(()) };
-    host.install(&run_files::packages()?)?;
+    host.install(&package::directory()?)?;
     host.join()?;
     host.reboot()?;
     host.check("a reboot")?;
