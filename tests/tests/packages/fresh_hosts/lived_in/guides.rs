@@ -32,7 +32,7 @@ fn is_asked_for(way: &Way) -> bool {
         ("friend" | "lan", _) => from == HELLO,
         ("host-overlay0", 53) => from == HELLO || from == "bridge1" || from == "device",
         ("host-overlay0", 8500) => from == HELLO,
-        ("host-eth0" | "host-eth1", 80 | 443) => from != "internal",
+        ("host-eth0" | "host-eth1" | "host-overlay0", 80 | 443) => from != "internal",
         _ => false,
     }
 }
