@@ -145,7 +145,8 @@ pub(super) fn follow(hosts: &Hosts, step: &Step) -> Result<()> {
         Step::Run { host, command, exit_code, prints } => {
             let mut terminal = Terminal::start(hosts.machine(host)?, command)?;
             if command.contains("apt install") {
-                terminal.answer("[Y/n]", "y")?;
+                // apt asks only if it must install dependencies too.
+                terminal.answer_if_asked("[Y/n]", "y")?;
             } else if command.contains("overlayctl setup") || command.contains("node add") {
                 terminal.answer(QUESTION, "y")?;
             }

@@ -45,6 +45,13 @@ impl Terminal {
         self.press(&format!("{line}\n"))
     }
 
+    /// The same for a command that may end without asking.
+    pub(super) fn answer_if_asked(&mut self, prompt: &str, line: &str) -> Result<()> {
+        wait_for(prompt, LIMIT, || (self.has_ended() || self.shows(prompt)).then_some(()))
+            .with_context(|| self.text())?;
+        if self.has_ended() { Ok(()) } else { self.answer(prompt, line) }
+    }
+
     pub(super) fn await_text(&mut self, text: &str) -> Result<()> {
         let waited = wait_for(text, LIMIT, || (self.has_ended() || self.shows(text)).then_some(()));
         ensure!(waited.is_ok() && self.shows(text), "`{}` does not show {text}:\n{}", self.command, self.text());
