@@ -127,7 +127,8 @@ fn install_gateway_alone(cluster: &Kubernetes) -> Result<()> {
     assign_user(cluster, "overlay-ingress")?;
 
     let node = cluster.lab().host("n1")?.underlay_v4();
-    working_way(cluster, (node, node_port(&api.get(&service_path("overlay"))?, 80)?).into())?;
+    let service = eventually("the Service", || api.get(&service_path("overlay")))?;
+    working_way(cluster, (node, node_port(&service, 80)?).into())?;
     eventually("the Ingress to get the node's address", || {
         let published = addresses(cluster, "who")?;
         ensure!(published[0]["ip"] == node.to_string(), "it has {published}");
