@@ -117,8 +117,10 @@ pub(crate) struct NatFlow {
     pub(crate) tried: Vec<SocketAddr>,
     /// The client's SYN or INIT, until the backend answers.
     pub(crate) syn: Option<Box<[u8]>>,
-    /// The client's last SYN was translated and then dropped on this host.
+    /// The client's last SYN was translated and then lost through no fault of the backend, so the next one is no retry.
     pub(crate) is_unsent: bool,
+    /// The backend has answered a SYN with a bare ACK, because it remembers an earlier connection with the same ends.
+    pub(crate) is_challenged: bool,
     /// Which ends have sent FIN: 1 the client, 2 the backend.
     pub(crate) fins: u8,
     /// The revision of the services that the backend was last seen in.
@@ -207,6 +209,7 @@ impl NatFlow {
             tried: Vec::new(),
             syn: None,
             is_unsent: false,
+            is_challenged: false,
             fins: 0,
             revision: 0,
             filter_revision: 0,
@@ -276,6 +279,7 @@ impl NatFlow {
             tried: Vec::new(),
             syn: None,
             is_unsent: false,
+            is_challenged: false,
             fins: 0,
             revision: 0,
             filter_revision: 0,

@@ -40,7 +40,11 @@ pub(super) fn note_client(flow: &mut NatFlow, headers: &Headers) {
         // Only a client that received the backend's SYN knows its sequence number. Data may have followed it.
         flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
     }
-    if tcp.flags.rst() {
+    if tcp.flags.rst() && flow.is_challenged && flow.phase == NatPhase::Opening {
+        // This ends the earlier connection at the backend (RFC 9293, section 3.5.1), and the SYN comes again. It has to keep these
+        // ends: the next SNAT port is likely in TIME-WAIT too, and a client repeats only its first SYN without delay.
+        flow.is_unsent = true;
+    } else if tcp.flags.rst() {
         flow.set_phase(NatPhase::Closing);
     } else if tcp.flags.fin() {
         flow.fins |= 1;
@@ -63,6 +67,11 @@ pub(super) fn note_backend(flow: &mut NatFlow, headers: &Headers, now: FlowTime)
     }
     if tcp.is_some_and(|tcp| tcp.flags.rst()) {
         flow.set_phase(NatPhase::Closing);
+        return false;
+    }
+    // Only once: a backend may ignore resets in TIME-WAIT (RFC 1337), and then the flow must end to get other ends.
+    if was_opening && !flow.is_challenged && tcp.is_some_and(|tcp| !tcp.flags.syn()) {
+        flow.is_challenged = true;
         return false;
     }
     if flow.is_outside

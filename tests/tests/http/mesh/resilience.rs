@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::timing::{self, MAX_WAIT};
-use overlay_netns_harness::{Lab, Proxy, wait_for};
+use overlay_netns_harness::{Lab, Proxy, run_in, wait_for};
 use overlay_tests::mesh::{Clients, HOSTS, Mesh, call};
 use overlay_tests::sites::{Backend, Wire, await_problem};
 
@@ -152,6 +152,40 @@ fn restart_of_either_daemon_fails_no_request() -> Result<()> {
     for mut wire in held {
         assert_eq!(wire.read()?.verdict(), PASSED);
     }
+    Ok(())
+}
+
+/// A restarted daemon uses the same SNAT ports again, which the proxy still has in TIME-WAIT. A client repeats its SYN at once the
+/// first time, and waits a second or more each time after that.
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn connections_after_a_restart_repeat_their_syn_at_most_once() -> Result<()> {
+    const CONNECTIONS: usize = 100;
+    let Some(mesh) = own_mesh("mt", "wireguard") else { return Ok(()) };
+    let served = Served::start(mesh)?;
+    let (lab, client) = (&served.mesh.lab, &served.mesh.containers[0][0].view);
+    // With timestamps, some kernels accept every SYN in TIME-WAIT.
+    run_in(client, &["sh", "-c", "echo 0 > /proc/sys/net/ipv4/tcp_timestamps"])?;
+
+    let repeated_syns = || -> Result<u32> {
+        let counters = run_in(client, &["cat", "/proc/net/netstat"])?;
+        let mut rows = counters.lines().map(str::split_whitespace);
+        let (names, values) = rows.next().zip(rows.next()).context("no counters")?;
+        Ok(names.zip(values).find(|(name, _)| *name == "TCPSynRetrans").context("no such counter")?.1.parse()?)
+    };
+    let call_and_count = || -> Result<u32> {
+        let before = repeated_syns()?;
+        let mut wire = call(client, served.vip)?;
+        ensure!(wire.ask("GET any", &["Connection: close"])?.status() == 200 && wire.ends());
+        Ok(repeated_syns()? - before)
+    };
+
+    (0..CONNECTIONS).try_for_each(|_| call_and_count().map(drop))?;
+    Outage::Stop.inject(lab, "h1")?;
+    let repeats = (0..CONNECTIONS).map(|_| call_and_count()).collect::<Result<Vec<_>>>()?;
+
+    // A busy machine may delay a few answers by a second.
+    assert!(repeats.iter().filter(|count| **count > 1).count() <= 3, "{repeats:?}");
     Ok(())
 }
 

@@ -42,6 +42,42 @@ fn mask_avoids_a_connection_that_only_the_filter_tracks() {
 }
 
 #[test]
+fn syn_that_meets_time_wait_keeps_its_mask_once() {
+    let mut host = Host::new(&["10.42.1.5:8080"], &FrontendOptions::default());
+    let mut masks = Vec::new();
+    for _ in 0..3 {
+        let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
+        let (mask, _) = ends(&syn);
+        masks.push(mask);
+
+        let mut challenge = segment(CLIENT, 8080, MASK, mask.port(), ACK, 7000, 9000, 0);
+        assert_eq!(host.backward(&mut challenge), BackwardOutcome::Translated);
+        let mut reset = segment(CLIENT, 1000, VIP, 80, RST, 9000, 0, 0);
+        assert_eq!((host.forward(&mut reset), ends(&reset).0), (ForwardOutcome::Translated, mask));
+        host.advance(Duration::from_secs(1));
+    }
+    assert!(masks[1] == masks[0] && masks[2] != masks[0], "{masks:?}");
+}
+
+#[test]
+fn backend_that_remembers_an_earlier_connection_keeps_the_new_one() {
+    let mut host = Host::new(&TWO, &with(BalancingAlgorithm::RoundRobin));
+    let backend = host.connect(1000);
+    host.answer(backend, 1000, ACK);
+    let mut reset = segment(CLIENT, 1000, VIP, 80, RST, 1001, 0, 0);
+    host.forward(&mut reset);
+    host.world.out(&mut reset);
+    host.advance(Duration::from_secs(1));
+
+    assert_eq!(host.connect(1000), backend);
+    host.answer(backend, 1000, SYN | ACK);
+    assert_eq!(host.translator.save(host.world.now).len(), 1);
+    host.forward(&mut segment(CLIENT, 1000, VIP, 80, RST, 1001, 0, 0));
+    assert_eq!(host.translator.save(host.world.now), [], "a later reset ends it");
+}
+
+#[test]
 fn connection_that_was_given_another_port_goes_on_after_a_restart() {
     let mut host = Host::new(&["10.42.2.5:8080"], &FrontendOptions::default());
     let backend = host.connect(1000);
