@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::schema::{self, ApplyMode};
 use crate::types::Config;
 
-#[doc(hidden)]
-pub use crate::former_names::diff::*;
-
 /// One value that differs between two configurations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigChange {

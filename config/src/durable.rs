@@ -15,9 +15,6 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-#[doc(hidden)]
-pub use crate::former_names::durable::*;
-
 /// Whether another process owns the state files.
 static IS_FORBIDDEN: AtomicBool = AtomicBool::new(false);
 

@@ -10,9 +10,6 @@ use crate::reader::show_list;
 use crate::schema::ConfigSection;
 use crate::types::{Config, ForeignKind};
 
-#[doc(hidden)]
-pub use crate::former_names::effective::*;
-
 /// One value in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EffectiveSetting {

@@ -12,9 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::reader::{quote, unicast};
 
-#[doc(hidden)]
-pub use crate::former_names::endpoint::*;
-
 /// The longest name in the DNS (RFC 1035, section 2.3.4), in characters.
 const MAX_NAME: usize = 253;
 

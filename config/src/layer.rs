@@ -20,9 +20,6 @@ use crate::reader::TomlSource;
 use crate::schema::ConfigSection;
 use crate::types::{ForeignKind, ForeignPeer};
 
-#[doc(hidden)]
-pub use crate::former_names::layer::*;
-
 /// Changes made by the command line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CliLayer {

@@ -15,7 +15,6 @@ pub mod diff;
 pub mod durable;
 pub mod effective;
 pub mod endpoint;
-mod former_names;
 pub mod key;
 pub mod layer;
 pub mod membership;
@@ -44,6 +43,3 @@ pub use types::{
     Config, ForeignKind, ForeignPeer, Grant, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, MemberConfig,
     MembershipMode, NodeConfig, OverlayConfig, PathsConfig,
 };
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

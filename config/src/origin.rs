@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::endpoint::ConfiguredEndpoint;
 use crate::problem::FileLocation;
 
-#[doc(hidden)]
-pub use crate::former_names::origin::*;
-
 /// Which layer a value came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -5,9 +5,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::former_names::problem::*;
-
 /// The `expected` text for a file that the reader may not open.
 const READABLE_FILE: &str = "a file that this user may read";
 

@@ -9,9 +9,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-#[doc(hidden)]
-pub use crate::former_names::secret::*;
-
 /// The largest secret file read, in bytes: much larger than any key, yet small enough to be harmless.
 const MAX_SECRET_BYTES: u64 = 4096;
 

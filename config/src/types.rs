@@ -22,9 +22,6 @@ pub use crate::schema::{
     OverlayConfig, PathsConfig, RelayConfig, ServicesConfig,
 };
 
-#[doc(hidden)]
-pub use crate::former_names::types::*;
-
 /// The source of this host's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipMode {

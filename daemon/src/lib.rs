@@ -10,7 +10,6 @@ pub mod discovery;
 mod driver;
 mod edge;
 mod flow_watch;
-mod former_names;
 pub mod health;
 pub mod http_api;
 mod kubernetes;
@@ -33,7 +32,3 @@ mod take_over;
 mod test_host;
 mod uapi;
 mod upkeep;
-
-/// The former name of [`http_api`].
-#[deprecated(since = "0.4.0", note = "use `http_api`")]
-pub mod http {}

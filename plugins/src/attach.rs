@@ -24,9 +24,6 @@ pub use lock::NamespaceLock;
 pub(crate) use sharing::OtherDefaultRoutes;
 pub use sharing::{RoutePlan, RouteQuery};
 
-#[doc(hidden)]
-pub use crate::former_names::attach::*;
-
 /// The priority of routing rules inside containers. Any value ahead of the main table's rule would do.
 const RULE_PRIORITY: u32 = 4242;
 

@@ -20,9 +20,6 @@ use serde_json::{Map, Value, json};
 use crate::dockerd_process;
 use crate::service_manager::ServiceManager;
 
-#[doc(hidden)]
-pub use crate::former_names::docker_dns::*;
-
 /// Where dockerd reads its configuration by default.
 pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// The same for Docker from the snap.

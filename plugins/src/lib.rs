@@ -21,7 +21,6 @@ mod dockerd_process;
 #[cfg(test)]
 mod fake_daemon;
 mod foreign_guards;
-mod former_names;
 pub mod host_firewall;
 pub mod host_links;
 mod identity;
@@ -34,6 +33,3 @@ mod service_labels;
 pub mod service_manager;
 
 pub use answer::PluginOutput;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

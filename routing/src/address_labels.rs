@@ -12,9 +12,6 @@ use std::sync::Arc;
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::{HostId, Prefix};
 
-#[doc(hidden)]
-pub use crate::former_names::address_labels::*;
-
 /// The known labels of one host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLabels {

@@ -34,9 +34,6 @@ pub use self::register::VersionRegister;
 pub(crate) use self::replica::{DefinitionReplica, MAX_STORED_BYTES};
 pub(crate) use self::signers::{DefinitionSigner, DefinitionSigners, SignerScope, SigningKey};
 
-#[doc(hidden)]
-pub use crate::former_names::definitions::*;
-
 /// The registers of one kind, by name.
 type RegisterTable = BTreeMap<String, VersionRegister>;
 

@@ -10,7 +10,6 @@ mod cluster;
 mod crypto;
 pub mod definitions;
 pub mod fib;
-mod former_names;
 pub mod gossip;
 pub mod identity;
 mod lists;
@@ -24,6 +23,3 @@ pub mod policy;
 pub mod relay;
 pub mod rib;
 mod transmit;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

@@ -18,9 +18,6 @@ use overlay_wire::{HostId, Prefix};
 use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
 
-#[doc(hidden)]
-pub use crate::former_names::networks::*;
-
 /// One host's definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkClaim {

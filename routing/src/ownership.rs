@@ -12,9 +12,6 @@ pub use overlay_wire::gossip::{Grant, GrantError, GrantKind};
 
 use crate::fib::Fib;
 
-#[doc(hidden)]
-pub use crate::former_names::ownership::*;
-
 /// The owner of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum PrefixOwner {

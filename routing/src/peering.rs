@@ -10,6 +10,3 @@ mod keys;
 pub use encapsulation::{EncapsulationChoice, PlainNegotiation, PlainPath, PlainRules, UnderlayInfo};
 pub use gateways::ServiceGateway;
 pub use keys::{KeyOwners, WireguardKey};
-
-#[doc(hidden)]
-pub use crate::former_names::peering::*;

@@ -21,9 +21,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::definitions::DefinitionEntry;
 
-#[doc(hidden)]
-pub use crate::former_names::policy::*;
-
 /// How far a host's clock may be ahead of the author's before it no longer takes part in a trial.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 /// How many revisions are available for rollback.

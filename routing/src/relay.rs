@@ -11,9 +11,6 @@ use overlay_wire::HostId;
 use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId, StreamId};
 
-#[doc(hidden)]
-pub use crate::former_names::relay::*;
-
 /// The period over which senders count as active.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest burst, in bytes: four runs of datagrams.

@@ -16,9 +16,6 @@ mod tests;
 pub use build::{ClaimAuthority, ForeignPrefixes, LocalClaims, MemberClaims, RibInput};
 pub use explain::RouteExplanation;
 
-#[doc(hidden)]
-pub use crate::former_names::rib::*;
-
 /// The most prefixes counted per member, HOST and ROUTES together.
 pub const MAX_PREFIXES_PER_OWNER: usize = 64;
 

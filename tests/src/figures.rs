@@ -175,12 +175,6 @@ pub struct Options {
     list: bool,
 }
 
-/// The `main` of a program that measures one of these rows per call.
-#[deprecated(since = "0.4.0", note = "use `program_with`")]
-pub fn program(rows: &[Row]) -> ExitCode {
-    program_with(rows, &Options::parse())
-}
-
 /// Lists these rows or measures one, and returns the program's exit code.
 pub fn program_with(rows: &[Row], arguments: &Options) -> ExitCode {
     if arguments.list {

@@ -24,8 +24,6 @@ pub mod page;
 mod processors;
 pub mod reach;
 pub mod refusal;
-#[cfg(all(test, clippy))]
-mod released;
 pub mod restart;
 pub mod services;
 mod shared;

@@ -8,9 +8,6 @@ use crate::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 use crate::service::SpecError;
 use crate::{HostId, Mtu};
 
-#[doc(hidden)]
-pub use crate::former_names::device::*;
-
 /// The MTU of a device's tunnel. Its path changes and is never probed, so this is the least that IPv6 allows.
 pub const DEVICE_MTU: Mtu = Mtu::IPV6_MIN;
 /// The most networks of one device.

@@ -13,9 +13,6 @@ use crate::Prefix;
 use crate::policy::{is_label, is_name};
 use crate::service::{SpecError, is_service_name};
 
-#[doc(hidden)]
-pub use crate::former_names::edge::*;
-
 /// The most edge addresses of a cluster. Up to three hosts probe each of them three times a second.
 pub const MAX_ADDRESSES: usize = 256;
 /// The most hosts that a definition names.

@@ -3,9 +3,6 @@
 //! WireGuard messages start with a type of 1 to 4 and three zero bytes (WireGuard whitepaper, section 5.4); a gossip
 //! envelope starts with any other byte.
 
-#[doc(hidden)]
-pub use crate::former_names::envelope::*;
-
 /// Length of a WireGuard handshake initiation, in bytes.
 pub const INITIATION_LEN: usize = 148;
 /// Length of a WireGuard handshake response, in bytes.

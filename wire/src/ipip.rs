@@ -8,9 +8,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::checksum;
 use crate::packet::{IPV4_HEADER_LEN, IPV6_HEADER_LEN, protocol};
 
-#[doc(hidden)]
-pub use crate::former_names::ipip::*;
-
 /// The time to live, or hop limit, of outer headers (the IANA recommended default).
 pub const OUTER_TTL: u8 = 64;
 

@@ -16,9 +16,6 @@ pub use crate::edge::TrafficPolicy;
 use crate::edge::{AddressRange, EgressSpec};
 use crate::packet::protocol;
 
-#[doc(hidden)]
-pub use crate::former_names::kubernetes::*;
-
 /// The certificate label of a member that is a node. Its value is derived from the UID of the Node object.
 pub const NODE_LABEL: &str = "k8s-node";
 /// The certificate label of a gateway: a node that translates Service addresses for members outside the cluster. Its value

@@ -6,9 +6,6 @@ use std::fmt;
 
 use crate::codec::Reader;
 
-#[doc(hidden)]
-pub use crate::former_names::lanes::*;
-
 /// The first byte of a data packet. WireGuard has 1 to 4.
 pub const DATA: u8 = 5;
 /// The size of a data packet's header, which is that of WireGuard's.

@@ -18,7 +18,6 @@ pub mod ecn;
 pub mod edge;
 pub mod encapsulation;
 pub mod envelope;
-mod former_names;
 pub mod fragment;
 pub mod gossip;
 pub mod grant;

@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
 
-#[doc(hidden)]
-pub use crate::former_names::mesh::*;
-
 /// The port at which the proxy listens.
 pub const PROXY_PORT: u16 = 7480;
 /// The bits of a ticket that tell it from others. The highest is its [`MeshSide`].

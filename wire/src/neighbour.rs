@@ -10,9 +10,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::checksum;
 use crate::packet::protocol::ICMPV6;
 
-#[doc(hidden)]
-pub use crate::former_names::neighbour::*;
-
 /// The Ethernet type of ARP.
 pub const ETHERTYPE_ARP: u16 = 0x0806;
 pub use crate::gre::ETHERTYPE_IPV6;

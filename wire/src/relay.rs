@@ -8,9 +8,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::HostId;
 use crate::codec::{DecodeError, Reader};
 
-#[doc(hidden)]
-pub use crate::former_names::relay::*;
-
 /// The size of the header.
 pub const HEADER_BYTES: usize = 20;
 /// The first byte of a datagram on its way to a relay.

@@ -8,9 +8,6 @@ use crate::crc32c;
 use crate::icmp::{QuotedPacket, QuotedTransport};
 use crate::packet::{Headers, Transport, protocol};
 
-#[doc(hidden)]
-pub use crate::former_names::rewrite::*;
-
 /// The content of a packet's transport checksum field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChecksumState {

@@ -24,9 +24,6 @@ pub use keys::{
 };
 pub(crate) use section::ConfigSection;
 
-#[doc(hidden)]
-pub use crate::former_names::schema::*;
-
 /// When a change takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

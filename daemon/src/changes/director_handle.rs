@@ -21,9 +21,6 @@ use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::changes::saved_driver::{SaveReason, SavedDriver};
 use crate::process::errors::ended;
 
-#[doc(hidden)]
-pub use crate::former_names::changes_director_handle::*;
-
 /// A request to the director.
 #[derive(Debug)]
 pub enum DirectorRequest {

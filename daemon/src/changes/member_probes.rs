@@ -8,9 +8,6 @@ use tokio::sync::mpsc;
 
 use crate::process::clock::unix_ms;
 
-#[doc(hidden)]
-pub use crate::former_names::changes_member_probes::*;
-
 /// A probe that is sent to members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberProbe {

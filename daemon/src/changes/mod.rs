@@ -4,6 +4,3 @@ pub mod director_handle;
 pub(crate) mod layer_editor;
 pub mod member_probes;
 pub mod saved_driver;
-
-#[doc(hidden)]
-pub use crate::former_names::changes::*;

@@ -11,9 +11,6 @@ use overlay_routing::gossip::SavedGossip;
 use overlay_wire::{Encapsulation, HostId};
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::former_names::changes_saved_driver::*;
-
 /// The reason for saving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SaveReason {

@@ -42,9 +42,6 @@ use crate::take_over::{
 pub use crate::process::upgrades::AfterHandOver;
 pub use removal::remove_plumbing;
 
-#[doc(hidden)]
-pub use crate::former_names::start::*;
-
 /// How long a daemon that cannot start waits before it exits. Its unit restarts it after 100 ms, which is meant for crashes.
 const FAILURE_PAUSE: Duration = Duration::from_millis(900);
 

@@ -11,9 +11,6 @@ use overlay_plumbing::{self, BorderExceptions, MasqueradeMode, PlumbingConfig, U
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::{Cipher, HostId, Mtu};
 
-#[doc(hidden)]
-pub use crate::former_names::state_host_info::*;
-
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
 

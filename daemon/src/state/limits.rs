@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
-#[doc(hidden)]
-pub use crate::former_names::state_limits::*;
-
 /// The most limits per host.
 pub(crate) const MAX_LIMITS: usize = 4096;
 const FILE: &str = "limits";

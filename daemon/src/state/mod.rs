@@ -11,6 +11,3 @@ pub mod packet_path;
 pub(crate) mod rule_names;
 pub mod settings;
 pub(crate) mod streams;
-
-#[doc(hidden)]
-pub use crate::former_names::state::*;

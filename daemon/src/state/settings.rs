@@ -10,9 +10,6 @@ use parking_lot::Mutex;
 
 use crate::process::errors::config_error;
 
-#[doc(hidden)]
-pub use crate::former_names::state_settings::*;
-
 /// Checks a configuration text over a membership.
 ///
 /// # Errors

@@ -21,9 +21,6 @@ use overlay_wire::HostId;
 pub use saver::SaveMetrics;
 pub(crate) use saver::{FlowSaver, SaverParts};
 
-#[doc(hidden)]
-pub use crate::former_names::storage_flows::*;
-
 mod saver;
 #[cfg(test)]
 mod tests;

@@ -10,9 +10,6 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::former_names::storage::*;
-
 /// The generation of all state files' formats. Raise it with the version of any of them: a successor then writes nothing while its
 /// predecessor, which could not read that, may still have to take the host back.
 pub const STATE_FORMATS: u16 = 1;

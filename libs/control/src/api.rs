@@ -133,6 +133,3 @@ pub use watch::{
     EndKind, FlowGap, FlowLine, FlowVerdict, WatchBatch, WatchCursor, WatchFilter, WatchRequest, WatchedEnd,
     WatchedHosts,
 };
-
-#[doc(hidden)]
-pub use crate::former_names::api::*;

@@ -15,9 +15,6 @@ use crate::frame::{
     ReplyFrame, RequestFrame,
 };
 
-#[doc(hidden)]
-pub use crate::former_names::client::*;
-
 /// The default timeout of a call; the daemon's own deadline is 5 s.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time without a request after which a closed connection counts as closed for idling. An earlier close is a refusal.

@@ -11,9 +11,6 @@ use serde::{Serialize, Serializer};
 
 use crate::api::{ApiError, DefinitionRequest, Request, Response};
 
-#[doc(hidden)]
-pub use crate::former_names::frame::*;
-
 /// The version of the protocol this release speaks.
 pub const PROTOCOL_VERSION: u32 = 1;
 /// The largest body of a request, in bytes.

@@ -8,7 +8,6 @@
 pub mod api;
 pub mod client;
 pub mod codes;
-mod former_names;
 pub mod frame;
 #[cfg(test)]
 #[path = "../../../tests/support/manual.rs"]
@@ -22,6 +21,3 @@ pub use client::{Call, ControlClient, ControlError};
 pub use codes::Code;
 pub use problem_codes::{INSTALL_TABLES, ProblemCode, first_names};
 pub use time::Timestamp;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

@@ -2,9 +2,6 @@
 //!
 //! On the control socket a code is a string, so that a program can show one that only a newer daemon knows.
 
-#[doc(hidden)]
-pub use crate::former_names::problem_codes::*;
-
 /// Where `status` shows a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProblemScope {

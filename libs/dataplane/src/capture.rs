@@ -9,9 +9,6 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use overlay_wire::packet::{Headers, protocol};
 
-#[doc(hidden)]
-pub use crate::former_names::capture::*;
-
 /// The longest expression, in bytes.
 pub const MAX_BYTES: usize = 2048;
 /// The maximum number of parts in an expression, which bounds the time spent matching a packet.

@@ -10,9 +10,6 @@ use std::sync::Arc;
 use overlay_wire::PeerIndex;
 use overlay_wire::edge::EgressSpec;
 
-#[doc(hidden)]
-pub use crate::former_names::egress::*;
-
 /// The announcer of an egress address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EgressGateway {

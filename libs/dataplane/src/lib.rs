@@ -21,7 +21,6 @@ mod engine;
 mod explain;
 mod fair;
 mod flow_state;
-mod former_names;
 mod fragment;
 pub mod history;
 mod introductions;
@@ -64,6 +63,3 @@ pub use reason::{DropReason, EngineCounters, TrafficCount};
 pub use step::{PathStep, StepOutcome};
 pub use tables::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};
 pub use verdict::{PacketOrigin, ReleasedFragment, ReplyBuffer, Verdict};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

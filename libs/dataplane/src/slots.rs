@@ -12,9 +12,6 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use crate::reason::TrafficCount;
 
-#[doc(hidden)]
-pub use crate::former_names::slots::*;
-
 /// Memory that holds slots.
 pub trait SlotMemory: Debug + Send + Sync {
     /// All slots, used or not.

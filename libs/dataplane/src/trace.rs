@@ -17,9 +17,6 @@ use crate::step::{PathStep, StepOutcome};
 use crate::tables::{OwnerLocation, PacketTables};
 use crate::verdict::{PacketOrigin, Verdict};
 
-#[doc(hidden)]
-pub use crate::former_names::trace::*;
-
 /// The smallest packet that [`sample`] makes of a protocol and family, in bytes.
 #[must_use]
 pub fn smallest(tuple: &FlowTuple) -> u16 {

@@ -21,9 +21,6 @@ use serde_json::json;
 pub(crate) use self::tables::{POLICY_RULES, grant_name, key_of_field};
 use crate::http::HttpDefinition;
 
-#[doc(hidden)]
-pub use crate::former_names::definition::*;
-
 /// Definitions by their keys.
 pub type DefinitionSet = BTreeMap<DefinitionId, Definition>;
 

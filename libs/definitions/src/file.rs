@@ -19,6 +19,3 @@ pub use self::document::ClusterFileError;
 pub use self::emitter::{ExportedFile, emit, export, export_with_rights, show};
 pub use self::reader::ClusterFile;
 pub use self::secrets::{SECRET_PREFIX, SecretSources, changed_secrets};
-
-#[doc(hidden)]
-pub use crate::former_names::file::*;

@@ -18,9 +18,6 @@ use crate::definition::{HostDefinition, key_named};
 use crate::proposal::{Proposal, ProposalReview};
 use crate::trial::possible_texts;
 
-#[doc(hidden)]
-pub use crate::former_names::hosts::*;
-
 /// Hosts by their names.
 pub type HostDefinitions = BTreeMap<String, HostDefinition>;
 

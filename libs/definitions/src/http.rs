@@ -11,9 +11,6 @@ use overlay_routes::site::{self, SiteSettings};
 use overlay_routes::{ProxyDefinition, Site, ValidationError};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
-#[doc(hidden)]
-pub use crate::former_names::http::*;
-
 /// A valid definition of sites or the mesh.
 #[derive(Debug)]
 pub enum HttpDefinition {

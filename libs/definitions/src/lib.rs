@@ -9,7 +9,6 @@
 pub mod definition;
 pub mod exposure;
 pub mod file;
-mod former_names;
 pub mod hosts;
 pub mod http;
 pub mod older;
@@ -21,9 +20,6 @@ use overlay_routing::definitions::{DefinitionEntry, Definitions};
 pub use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 pub use self::definition::{Definition, DefinitionSet};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;
 
 /// Returns the current versions of sites and the mesh, including removals.
 pub fn http_entries(store: &Definitions) -> impl Iterator<Item = &DefinitionEntry> {

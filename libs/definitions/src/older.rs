@@ -32,9 +32,6 @@ use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_wire::gossip::body::{FEATURE_CLOSED_PORTS, FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use overlay_wire::policy::{FilterRule, PolicySet};
 
-#[doc(hidden)]
-pub use crate::former_names::older::*;
-
 /// The first release with the store of definitions, with devices, and with the DNS challenge.
 pub const FIRST_WITH_STORE: &str = "0.4.0";
 

@@ -13,9 +13,6 @@ use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial
 
 use crate::older::meaning;
 
-#[doc(hidden)]
-pub use crate::former_names::proposal::*;
-
 /// The length of a trial, in milliseconds.
 const TRIAL_MS: RangeInclusive<u64> = 1000..=24 * 3600 * 1000;
 const UNCHANGED: &str = "nothing was changed";

@@ -16,9 +16,6 @@ use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, TrialId};
 pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
 use crate::older::meaning;
 
-#[doc(hidden)]
-pub use crate::former_names::trial::*;
-
 /// Returns the trials that are running, by their ends.
 #[must_use]
 pub fn running(store: &Definitions, now_ms: u64) -> Vec<RunningTrial> {

@@ -33,9 +33,6 @@ pub use self::supervisor::{ProxyDemand, ProxyKind, ProxySupervisor, ReportAck};
 use crate::ClockReading;
 use crate::sites::{ResolvedAddresses, SiteCheckpoint, SiteInputs};
 
-#[doc(hidden)]
-pub use crate::former_names::coordinator::*;
-
 /// The state machine for sites and the mesh.
 #[derive(Debug)]
 pub struct Coordinator {

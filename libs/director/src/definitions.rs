@@ -6,6 +6,3 @@ mod report;
 pub use self::report::{DefinitionMonitor, delivery_notes};
 pub use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, no_right, refusal};
 pub use overlay_definitions::trial::{TrialVerdict, end_trials};
-
-#[doc(hidden)]
-pub use crate::former_names::definitions::*;

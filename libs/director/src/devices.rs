@@ -28,9 +28,6 @@ pub use crate::known_devices::{DeviceState, KnownDevice, KnownDevices};
 use crate::step_context::StepContext;
 use overlay_definitions::stored::ParsedDefinitions;
 
-#[doc(hidden)]
-pub use crate::former_names::devices::*;
-
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(30);
 /// The same while the clock is behind. It may be set, or a member may tell the time.

@@ -5,9 +5,6 @@ use std::net::IpAddr;
 
 use overlay_services::edge::AnnouncerStatus;
 
-#[doc(hidden)]
-pub use crate::former_names::elections::*;
-
 /// The director's order for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionOrder {

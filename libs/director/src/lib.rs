@@ -16,7 +16,6 @@ mod edge;
 pub mod elections;
 pub mod exposure;
 mod former_instances;
-mod former_names;
 mod inputs;
 mod install;
 mod known_devices;
@@ -65,6 +64,3 @@ pub use routes::{foreign_address, move_path};
 pub use scheduler::{DirectorStep, TimedTask};
 pub use services::{configured_services, exported_services, review_services};
 pub use view::{ClusterView, GatewayNodes, HostKind};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

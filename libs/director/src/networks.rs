@@ -14,9 +14,6 @@ pub use self::stored::{MAX_DEFINED_NETWORKS, NetworkCorrection, StoredNetwork, d
 use crate::DirectorStep;
 use crate::step_context::StepContext;
 
-#[doc(hidden)]
-pub use crate::former_names::networks::*;
-
 /// Gives gossip the defined networks whenever they change.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkFeed {

@@ -7,9 +7,6 @@ use std::collections::BTreeSet;
 
 use overlay_wire::HostId;
 
-#[doc(hidden)]
-pub use crate::former_names::revocation::*;
-
 /// An issuer's statement about a revoked host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevocationReason {

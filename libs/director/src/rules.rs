@@ -20,9 +20,6 @@ use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, Selector};
 use crate::known_devices::KnownDevices;
 use crate::{HostKind, NameMemory, ProxyRequirements};
 
-#[doc(hidden)]
-pub use crate::former_names::rules::*;
-
 /// The current state of the overlay's addresses.
 #[derive(Debug, Clone, Copy)]
 pub struct OverlayState<'a> {

@@ -5,7 +5,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod former_names;
 pub mod objects;
 pub mod resolv_conf;
 pub mod ruleset;

@@ -20,9 +20,6 @@ pub use node::NodeObject;
 use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, KubernetesPolicy, RequestLimit};
 use values::LenientValue;
 
-#[doc(hidden)]
-pub use crate::former_names::objects::*;
-
 /// A policy of either kind, told apart by its field `kind`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(tag = "kind")]

@@ -13,9 +13,6 @@ pub use verdicts::{
     ConntrackState, PacketAddresses, PacketDestination, PacketInterface, PacketPattern, PossibleVerdicts, network,
 };
 
-#[doc(hidden)]
-pub use crate::former_names::ruleset::*;
-
 /// The tokens of a rule, without quotes.
 pub type NftRule<'a> = Vec<&'a str>;
 

@@ -17,9 +17,6 @@ use overlay_wire::packet::Headers;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-#[doc(hidden)]
-pub use crate::former_names::capture::*;
-
 /// The most concurrent captures, not counting the history.
 pub const MAX_CAPTURES: usize = 4;
 /// Memory of one ring, for packets and their metadata.

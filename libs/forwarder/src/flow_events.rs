@@ -4,9 +4,6 @@ use overlay_dataplane::policy::FlowEventBatch;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-#[doc(hidden)]
-pub use crate::former_names::flow_events::*;
-
 /// Batches that may wait: over six seconds of one worker's, and 7 MiB at most. The flows of further ones are only counted.
 const MAX_BATCHES: usize = 64;
 

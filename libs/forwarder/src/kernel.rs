@@ -3,9 +3,6 @@
 
 use std::fmt;
 
-#[doc(hidden)]
-pub use crate::former_names::kernel::*;
-
 /// The numbers of a kernel release.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct KernelRelease(u32, u32, u32);

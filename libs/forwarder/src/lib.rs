@@ -13,7 +13,6 @@ pub mod device;
 mod ebpf;
 pub mod fast_path;
 pub mod flow_events;
-mod former_names;
 pub mod handshake;
 pub mod kernel;
 #[cfg(test)]
@@ -39,6 +38,3 @@ mod tuntap;
 pub mod underlay;
 pub mod wireguard;
 pub mod worker;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

@@ -16,9 +16,6 @@ use socket2::{Domain, SockFilter, Socket, Type};
 
 use crate::netlink;
 
-#[doc(hidden)]
-pub use crate::former_names::neighbours::*;
-
 /// Room for any frame that is of interest.
 const FRAME_BYTES: usize = 256;
 /// The most frames that one call reads, so that a flood cannot hold up timers.

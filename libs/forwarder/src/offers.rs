@@ -5,9 +5,6 @@ use std::time::Duration;
 use overlay_dataplane::FlowTuple;
 use parking_lot::{Condvar, Mutex};
 
-#[doc(hidden)]
-pub use crate::former_names::offers::*;
-
 /// Flows that may wait. One that finds no room is offered again a second later.
 const MAX_OFFERS: usize = 4096;
 

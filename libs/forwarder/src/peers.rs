@@ -20,9 +20,6 @@ use crate::wireguard::lanes::LaneLabel;
 use crate::wireguard::order::SendOrder;
 use crate::wireguard::{PublicKeyBytes, RetryPace, WireguardTunnel};
 
-#[doc(hidden)]
-pub use crate::former_names::peers::*;
-
 /// How long datagrams may still come over a path that gossip has left.
 const OLD_PATH_GRACE: Duration = Duration::from_secs(1);
 /// Packets queued for a peer while its first handshake is under way, at most.

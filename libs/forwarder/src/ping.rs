@@ -6,9 +6,6 @@ use std::time::Instant;
 use overlay_control::api::{PingProgress, PingReply};
 use parking_lot::Mutex;
 
-#[doc(hidden)]
-pub use crate::former_names::ping::*;
-
 /// Pings remembered; the oldest is forgotten first.
 const KEPT: usize = 64;
 

@@ -8,9 +8,6 @@ use etherparse::PacketBuilder;
 use overlay_dataplane::probing::{EchoProbe, PathProber};
 use overlay_wire::packet::{Headers, Transport};
 
-#[doc(hidden)]
-pub use crate::former_names::probe::*;
-
 /// Echoes remembered, in seconds at one per second.
 const WINDOW: usize = 32;
 /// Echoes lost in a row before the data path counts as down.

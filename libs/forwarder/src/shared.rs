@@ -22,9 +22,6 @@ use crate::peers::LockWaits;
 use crate::sibling::SiblingConnection;
 use crate::snapshot::Snapshot;
 
-#[doc(hidden)]
-pub use crate::former_names::shared::*;
-
 /// A datagram handed from a worker to the control side.
 #[derive(Debug)]
 pub struct ReceivedDatagram {

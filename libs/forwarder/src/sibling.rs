@@ -16,9 +16,6 @@ use arc_swap::ArcSwap;
 use overlay_wire::PeerIndex;
 use socket2::{Domain, Socket, Type};
 
-#[doc(hidden)]
-pub use crate::former_names::sibling::*;
-
 const HEAD_BYTES: usize = 6;
 /// Room for a message with the largest packet and what describes it.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535 + 64;

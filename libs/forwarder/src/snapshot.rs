@@ -13,9 +13,6 @@ use overlay_wire::{Encapsulation, PeerIndex};
 use crate::peers::TunnelPeer;
 use crate::underlay::OuterDestination;
 
-#[doc(hidden)]
-pub use crate::former_names::snapshot::*;
-
 /// The GRE header options of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GreOptions {

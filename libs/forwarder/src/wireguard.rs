@@ -43,9 +43,6 @@ use timers::{KeepaliveTimer, PendingInitiation, RetryStep};
 use crate::aes::{AgreementDatagram, CompletedHandshake, KeyAgreement};
 use crate::clock::since_boot;
 
-#[doc(hidden)]
-pub use crate::former_names::wireguard::*;
-
 /// Bytes that sealing adds: message header (16) and tag (16).
 pub const DATA_OVERHEAD: usize = 32;
 /// Most bytes of any handshake message.

@@ -11,9 +11,6 @@ use crate::forwarded::remove_alike;
 use crate::normalise::{self, CheckedRequest, HostForm, PathForm, other_readings};
 use crate::readings;
 
-#[doc(hidden)]
-pub use crate::former_names::access::*;
-
 /// The escapes that servers turn into separators or dot segments, in one round of decoding or in two.
 const SEPARATORS: [&str; 5] = ["%2F", "%5C", "%252F", "%255C", "%252E"];
 /// The headers from which some servers take the method, and then those from which they take the path.

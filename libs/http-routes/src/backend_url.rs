@@ -9,9 +9,6 @@ use std::str::FromStr;
 use http::{HeaderMap, HeaderValue};
 use rustls_pki_types::DnsName;
 
-#[doc(hidden)]
-pub use crate::former_names::backend_url::*;
-
 /// The id of a URL's server among the instances of a pool.
 pub const SERVER_ID: &str = "the server";
 

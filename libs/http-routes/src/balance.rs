@@ -6,9 +6,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-#[doc(hidden)]
-pub use crate::former_names::balance::*;
-
 /// The failures in a row that eject an instance.
 const FAILURES_TO_EJECT: u32 = 5;
 /// The same for attempts to connect.

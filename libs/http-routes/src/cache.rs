@@ -16,9 +16,6 @@ use self::freshness::{CacheControl, date};
 use crate::matching::field;
 use crate::normalise::tokens;
 
-#[doc(hidden)]
-pub use crate::former_names::cache::*;
-
 /// The most responses for one target.
 const MAX_VARIANTS: usize = 16;
 /// The estimated memory of an entry and of a header, beside their texts.

@@ -7,9 +7,6 @@ use std::collections::BTreeMap;
 use crate::gateway::ANY_HOST;
 use crate::names::HostNameMap;
 
-#[doc(hidden)]
-pub use crate::former_names::claims::*;
-
 /// The annotation by which the owner of a name lets other namespaces use it: their names with commas between, or `*`.
 pub const SHARE_ANNOTATION: &str = "overlay/share-hosts";
 

@@ -29,9 +29,6 @@ use crate::closed::refusing_keys;
 use crate::keys::HasKeys as _;
 use crate::site::{self, KeyTable, Site, SiteSettings};
 
-#[doc(hidden)]
-pub use crate::former_names::compose::*;
-
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "certificate"];
 

@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::names::is_below;
 use crate::values::{FieldValue, parsed};
 
-#[doc(hidden)]
-pub use crate::former_names::cors::*;
-
 parsed! {
     /// An origin, whose host may begin with a wildcard, or `*`.
     Origin(String), "an origin such as https://app.example.com or https://*.example.com, without a path",

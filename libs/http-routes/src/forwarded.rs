@@ -7,9 +7,6 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use crate::headers::{is_about_connection, is_proxy_login, remove_where, tokens};
 use crate::values::{Range, is_in};
 
-#[doc(hidden)]
-pub use crate::former_names::forwarded::*;
-
 /// The addresses of the client and of the trusted proxies after it.
 pub const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The scheme that the client used.

@@ -24,9 +24,6 @@ use crate::reason::Reason;
 use crate::site::{KeyTable, Site};
 use crate::values::{CertificateList, ValidationError};
 
-#[doc(hidden)]
-pub use crate::former_names::gateway::*;
-
 /// The name of a listener or a site that takes every host.
 pub const ANY_HOST: &str = "*";
 /// The port at which a proxy accepts connections once it has its routes. No listener can have it.
@@ -108,13 +105,6 @@ pub fn authorities(pem: &str) -> Result<CertificateList, &'static str> {
     CertificateList::try_from(pem.to_owned()).map_err(|_| why)
 }
 
-/// The keys of a rule that takes at least the requests of a path or an expression that is not valid.
-#[must_use]
-#[deprecated(note = "use `covering_rule`")]
-pub fn starting_like(path: &str) -> KeyTable {
-    covering_rule(path).to_table()
-}
-
 /// [`SiteRules`] as they are sent to a proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -131,15 +121,6 @@ pub struct SitePlan {
 }
 
 impl SitePlan {
-    /// The text of a site whose entries are JSON already. Each item is one or more of them, with commas between.
-    #[must_use]
-    #[deprecated(note = "use `SiteRules::text`")]
-    pub fn text(falls_through: bool, order: RegexOrder, entries: &[impl AsRef<str>]) -> String {
-        let order = if order == RegexOrder::Written { "written" } else { "ranked" };
-        let entries: Vec<&str> = entries.iter().map(AsRef::as_ref).filter(|text| !text.is_empty()).collect();
-        format!(r#"{{"falls_through":{falls_through},"order":"{order}","entries":[{}]}}"#, entries.join(","))
-    }
-
     /// Parses the text of a site, and builds the site that matches its requests.
     ///
     /// # Errors

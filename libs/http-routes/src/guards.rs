@@ -12,9 +12,6 @@ use crate::site::{CertificateSource, PlainHttp};
 use crate::values::{Range, RuleTarget};
 use crate::{Rule, Site};
 
-#[doc(hidden)]
-pub use crate::former_names::guards::*;
-
 /// Describes the protections that are removed or loosened when one site takes the place of another.
 #[must_use]
 pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {

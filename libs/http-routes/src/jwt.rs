@@ -12,9 +12,6 @@ use serde_json::Value;
 
 use crate::values::{CertificateList, Field, Url};
 
-#[doc(hidden)]
-pub use crate::former_names::jwt::*;
-
 /// How far the issuer's clock may be from the proxy's.
 const LEEWAY_SECONDS: f64 = 60.0;
 /// The most by which a token may seem to come from the future.

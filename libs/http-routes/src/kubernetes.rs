@@ -10,6 +10,3 @@ pub mod service;
 
 pub use self::key::ObjectKey;
 pub use self::plan::{GatewayPlan, InstanceSource, PlannedPool, PlannedPools};
-
-#[doc(hidden)]
-pub use crate::former_names::kubernetes::*;

@@ -16,13 +16,10 @@ pub mod compose;
 pub mod cors;
 mod entry;
 pub mod file;
-mod former_names;
 pub mod forwarded;
 pub mod gateway;
 pub mod guards;
 pub mod headers;
-#[deprecated(note = "use `kubernetes::ingress`, whose rules are typed")]
-pub mod ingress;
 pub mod jwt;
 mod keys;
 pub mod kubernetes;
@@ -58,6 +55,3 @@ pub use reason::Reason;
 pub use rule::Rule;
 pub use site::Site;
 pub use values::ValidationError;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

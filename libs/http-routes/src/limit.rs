@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::values::parsed;
 
-#[doc(hidden)]
-pub use crate::former_names::limit::*;
-
 /// The most buckets of one limit, and of all. Beyond that, new clients of a limit share one.
 const MAX_BUCKETS: (usize, usize) = (32_768, 262_144);
 /// The shortest time between two searches for buckets that are full again.

@@ -6,9 +6,6 @@ use overlay_wire::service::claim::is_within;
 use crate::Rule;
 use crate::rewrite::{Scheme, split_port};
 
-#[doc(hidden)]
-pub use crate::former_names::location::*;
-
 /// The two views of one request.
 #[derive(Debug, Clone, Copy)]
 pub struct LocationRewrite<'a> {

@@ -22,9 +22,6 @@ use crate::normalise::{decoded, other_readings};
 use crate::reason::Reason;
 use crate::rule::Rule;
 
-#[doc(hidden)]
-pub use crate::former_names::matching::*;
-
 /// The names of the criteria in [`rank`], for explanations.
 const CRITERIA: [&str; 5] =
     ["a more specific path type", "a longer prefix", "a method", "more headers", "more query parameters"];

@@ -6,9 +6,6 @@ use std::collections::BTreeMap;
 
 use crate::values::{ValidationError, quoted};
 
-#[doc(hidden)]
-pub use crate::former_names::names::*;
-
 /// The longest name (RFC 1035, section 2.3.4).
 pub const MAX_NAME_BYTES: usize = 253;
 

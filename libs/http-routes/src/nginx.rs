@@ -10,9 +10,6 @@ use crate::values::{AnchoredRegex, Field, FieldValue};
 use crate::variables::NginxText;
 use crate::{forwarded, normalise};
 
-#[doc(hidden)]
-pub use crate::former_names::nginx::*;
-
 pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// The statuses to which nginx's `add_header` applies without `always`.
 pub(crate) const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];

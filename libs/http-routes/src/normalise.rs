@@ -18,9 +18,6 @@ pub use crate::headers::{has_token, tokens};
 use crate::headers::{is_proxy_login, remove_connection_headers, remove_where};
 use crate::reason::Reason;
 
-#[doc(hidden)]
-pub use crate::former_names::normalise::*;
-
 /// The most bytes of a path that rules are matched against. In [`request`], the query counts too.
 pub const MAX_TARGET_BYTES: usize = 16 * 1024;
 /// The most fields that [`request`] accepts.

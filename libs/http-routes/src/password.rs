@@ -8,9 +8,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-#[doc(hidden)]
-pub use crate::former_names::password::*;
-
 /// At 14, one check takes about a second.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
 /// The highest number takes about as long.

@@ -11,9 +11,6 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::file;
 
-#[doc(hidden)]
-pub use crate::former_names::pem::*;
-
 /// The first bytes of Java's formats JKS and JCEKS.
 const KEY_STORE_MAGIC: [&[u8]; 2] = [b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce"];
 /// The first bytes of PKCS #12 with indefinite lengths, which is not valid DER.

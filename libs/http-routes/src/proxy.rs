@@ -13,9 +13,6 @@ use crate::rewrite::HostName;
 use crate::site::{KeyTable, make_lists, table};
 use crate::values::{CertificateList, Range, Size, Url, ValidationError, read};
 
-#[doc(hidden)]
-pub use crate::former_names::proxy::*;
-
 /// The directory of Let's Encrypt.
 const DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// The most hosts of a proxy: as many as an edge address can name.

@@ -2,9 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-#[doc(hidden)]
-pub use crate::former_names::proxy_protocol::*;
-
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const TEXT_START: &[u8] = b"PROXY ";
 /// The longest line of version 1.

@@ -14,9 +14,6 @@ use crate::readings;
 use crate::reason::Reason;
 use crate::values::{AnchoredRegex, Field, FieldValue, parsed, quoted};
 
-#[doc(hidden)]
-pub use crate::former_names::rewrite::*;
-
 parsed! {
     /// A path in its normal form.
     Path(String), "a path that begins with /, without a query",

@@ -26,9 +26,6 @@ use crate::values::{
     parsed,
 };
 
-#[doc(hidden)]
-pub use crate::former_names::rule::*;
-
 /// The wait for a response's head, as in nginx.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest silence of a response or a tunnel. Event streams and WebSockets can be silent for long.
@@ -123,10 +120,6 @@ pub enum ValueMatch {
     /// A text that matches.
     Like(AnchoredRegex),
 }
-
-/// The former name of [`ValueMatch`].
-#[deprecated(note = "use `ValueMatch`")]
-pub type Wanted = ValueMatch;
 
 impl ValueMatch {
     /// Whether a value fits.

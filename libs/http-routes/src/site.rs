@@ -27,9 +27,6 @@ use crate::reason::Reason;
 use crate::rule::Rule;
 use crate::values::{CertificateList, RuleTarget, ValidationError};
 
-#[doc(hidden)]
-pub use crate::former_names::site::*;
-
 /// The value of `hosts` that allows every host.
 pub const ALL_HOSTS: &str = "all";
 /// The keys that say where a request goes. A rule that has one inherits none of them.

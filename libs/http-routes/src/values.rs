@@ -16,9 +16,6 @@ use serde_json::Value;
 
 use crate::backend_url::{self, BackendUrl, UrlError};
 
-#[doc(hidden)]
-pub use crate::former_names::values::*;
-
 /// The most services that one rule divides its requests among.
 const MAX_TARGETS: usize = 16;
 /// The most bytes of a compiled regular expression. Matching takes time in proportion to it.

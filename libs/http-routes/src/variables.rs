@@ -4,9 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::values::quoted;
 
-#[doc(hidden)]
-pub use crate::former_names::variables::*;
-
 /// The most variables in one text, which bounds its expansion.
 pub(crate) const MAX_VARIABLES: usize = 16;
 

@@ -2,12 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-mod former_names;
 mod page;
 mod server;
 
 pub use page::{MetricFamily, PrometheusPage};
 pub use server::serve;
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

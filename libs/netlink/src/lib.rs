@@ -3,11 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod client;
-mod former_names;
 mod message;
 
 pub use client::{DumpRetries, NetlinkClient};
 pub use message::{NetlinkMessage, NetlinkRequest, attribute, messages, number, put, text};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::former_names::attachment::*;
-
 /// One endpoint of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalAttachment {

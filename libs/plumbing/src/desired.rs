@@ -15,9 +15,6 @@ use overlay_wire::policy::PortRange;
 use crate::protected::ProtectedNetworks;
 use crate::{LearnedRoutes, PlumbingConfig};
 
-#[doc(hidden)]
-pub use crate::former_names::desired::*;
-
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum IpFamily {

@@ -5,9 +5,6 @@ use rtnetlink::packet_route::link::InfoKind;
 use crate::PlumbingError;
 use crate::netlink::{HostLink, RouteNetlink};
 
-#[doc(hidden)]
-pub use crate::former_names::interfaces::*;
-
 /// A tunnel protocol of the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TunnelKind {

@@ -21,9 +21,6 @@ use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 use crate::PlumbingError;
 pub use crate::ipam_owner::{AddressCounts, ExhaustionCause, IpamOwner};
 
-#[doc(hidden)]
-pub use crate::former_names::ipam::*;
-
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;
 

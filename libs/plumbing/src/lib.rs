@@ -14,7 +14,6 @@ mod error;
 pub mod firewall;
 mod flannel;
 pub mod foreign_rules;
-mod former_names;
 pub mod host_networks;
 pub mod interfaces;
 pub mod ipam;
@@ -58,9 +57,6 @@ use overlay_wire::gossip::NetworkOptions;
 pub use error::{PlumbingError, TeardownErrors};
 pub use plumber::{Plumber, ReconcileOutcome};
 pub use service::{DesiredState, HostBoundary, PlumbingHandle, PlumbingStartMode, start, start_with_services};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;
 
 /// The routing tables that belong to the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,9 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::lease::write_durably;
 
-#[doc(hidden)]
-pub use crate::former_names::network_store::*;
-
 const VERSION: u32 = 1;
 
 /// The most addresses that can be reserved.

@@ -21,9 +21,6 @@ use crate::desired::VethAttachment;
 use crate::netfilter::{attributes, connect, request};
 use crate::nft::script::NftScript;
 
-#[doc(hidden)]
-pub use crate::former_names::nft::*;
-
 /// Matches packets from another engine's containers on this host, such as those on Docker's own networks.
 pub(super) const FROM_OTHER_ENGINES: &str = "meta iifkind @heard iifname != @unheard";
 

@@ -26,9 +26,6 @@ use crate::desired::{VethAttachment, service_addresses};
 use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
 
-#[doc(hidden)]
-pub use crate::former_names::ports::*;
-
 const VERSION: u32 = 1;
 
 /// The most published ports. Each is a rule that every new connection to this host may have to pass.

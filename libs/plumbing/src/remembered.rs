@@ -13,9 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::ipam::{AddressGrant, AddressSpace, BlockSupply, IpamOwner};
 
-#[doc(hidden)]
-pub use crate::former_names::remembered::*;
-
 /// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
 pub const MAX_REMEMBERED: usize = 2048;
 /// The longest name of a container's identity, in bytes.

@@ -18,9 +18,6 @@ use crate::ipam::IpamOwner;
 use crate::lease::{COOLDOWN, unix, write_durably};
 use crate::remembered::{AddressAssignee, ReleasedAddress};
 
-#[doc(hidden)]
-pub use crate::former_names::reservations::*;
-
 const VERSION: u32 = 1;
 /// The kind of owner under which the addresses of devices are reserved, as in `device/laptop`.
 pub const DEVICE_OWNER: &str = "device";

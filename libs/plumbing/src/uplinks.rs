@@ -23,9 +23,6 @@ use crate::netlink::{HostLink, KernelAddress, RouteNetlink};
 use crate::watch::{NewLinks, WatchControl, concerns_uplinks, follow_kernel};
 use crate::{PlumbingConfig, PlumbingError};
 
-#[doc(hidden)]
-pub use crate::former_names::uplinks::*;
-
 /// The overlay's own links, routes and prefixes, which are never part of the underlay.
 #[derive(Debug, Clone)]
 pub struct OverlayResources {

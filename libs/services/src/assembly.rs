@@ -16,9 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::catalogue::{Catalogue, HostPresence, HostPublication, StoredService, VipCooldown};
 use crate::guard::{IsolationGuard, SavedIsolationGuard};
 
-#[doc(hidden)]
-pub use crate::former_names::assembly::*;
-
 /// One host's records about services.
 #[derive(Clone, Debug, Default)]
 pub struct HostServices {

@@ -21,9 +21,6 @@ pub use versions::StoredService;
 pub(crate) use vip::VipCooldown;
 pub use vip::virtual_addresses;
 
-#[doc(hidden)]
-pub use crate::former_names::catalogue::*;
-
 /// Whether a host is reachable, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum HostPresence {

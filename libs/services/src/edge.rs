@@ -10,6 +10,3 @@ mod plan;
 pub use announcer::{AddressCandidacy, AnnouncerStatus, EdgeAnnouncer};
 pub use legacy_store::{DefinitionKey, LegacyEdgeStore};
 pub use plan::{EdgeCandidate, EdgePlacement, plan};
-
-#[doc(hidden)]
-pub use crate::former_names::edge::*;

@@ -20,9 +20,6 @@ use crate::registrant::Registrant;
 
 pub use details::secure_port;
 
-#[doc(hidden)]
-pub use crate::former_names::eureka::*;
-
 /// The default time allowed between heartbeats.
 const LEASE: TimeSpan = TimeSpan::from_secs(90);
 /// The minimum time between the expiry of an instance's lease and its removal.

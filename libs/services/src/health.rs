@@ -5,9 +5,6 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::service::{CheckProbe, CheckSpec, Health};
 
-#[doc(hidden)]
-pub use crate::former_names::health::*;
-
 /// The most status changes within [`FLAP_WINDOW`] before a check is held critical.
 const MAX_CHANGES: usize = 6;
 /// The time in which changes are counted.

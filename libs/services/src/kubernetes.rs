@@ -11,6 +11,3 @@ mod tests;
 pub use receiver::{ReceiveError, TableReceiver};
 pub use tables::{KubernetesTables, MAX_ENTRIES};
 pub use targets::{FlowEligibility, PortTarget};
-
-#[doc(hidden)]
-pub use crate::former_names::kubernetes::*;

@@ -7,9 +7,6 @@ use overlay_wire::gossip::services::{TimedVersion, next_definition_time, takes_e
 use overlay_wire::gossip::sites::{EntryKey, EntryVersion, MAX_TEXT_BYTES, SitesEntryKind};
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::former_names::legacy_store::*;
-
 /// A kind of definition with keys of type `K`.
 pub trait LegacyDefinition<K>: Ord + Clone {
     /// The most definitions and removals together.

@@ -15,7 +15,6 @@ pub mod catalogue;
 pub mod consul;
 pub mod edge;
 pub mod eureka;
-mod former_names;
 mod forward;
 mod guard;
 pub mod health;
@@ -43,6 +42,3 @@ pub use forward::{
 pub use service_names::{ServiceDnsData, SrvTarget};
 pub use watch::{IndexedCatalogue, WatchScope};
 pub use zone::{DnsZone, MoveKind, NameMove, NameWatch, NamedContainer, ZoneError, ZoneLookup};
-
-#[doc(hidden)]
-pub use crate::former_names::root::*;

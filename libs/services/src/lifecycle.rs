@@ -9,9 +9,6 @@ use overlay_wire::service::{Health, OnFail, PortProtocol};
 
 use crate::catalogue::{Catalogue, CatalogueService, HostPresence, ServiceMember};
 
-#[doc(hidden)]
-pub use crate::former_names::lifecycle::*;
-
 /// How long connections to a host that is gone are kept, in milliseconds. It may be back from a restart.
 pub const AWAY_MS: u64 = 10_000;
 

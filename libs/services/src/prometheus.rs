@@ -7,9 +7,6 @@ use serde::Serialize;
 
 use crate::catalogue::{Catalogue, CatalogueService, ServiceMember};
 
-#[doc(hidden)]
-pub use crate::former_names::prometheus::*;
-
 /// One instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct TargetGroup {

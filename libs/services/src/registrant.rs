@@ -6,9 +6,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-#[doc(hidden)]
-pub use crate::former_names::registrant::*;
-
 /// The longest host name (RFC 1035 section 2.3.4).
 const MAX_NAME_BYTES: usize = 253;
 

@@ -49,9 +49,6 @@ pub use driver::DockerDriver;
 pub use fuzzing::{check_answer, check_call};
 pub use state::damaged_file;
 
-#[doc(hidden)]
-pub use crate::former_names::docker::*;
-
 /// Where dockerd looks for the plugin.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
 /// Where dockerd's own API is.

@@ -127,9 +127,6 @@ use transport::GossipTransport;
 use trust::TrustState;
 use verdicts::VerdictPoller;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip::*;
-
 /// The protocol versions this software speaks.
 pub const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);
 /// The protocol period: probes, one digest exchange, queries about our routes.

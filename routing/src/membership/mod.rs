@@ -41,9 +41,6 @@ pub use slice::{AddressFamily, PoolSlice};
 pub use state::{IssuerConfig, LedgerStateError, TokenRequest};
 pub use token::{Token, TokenError};
 
-#[doc(hidden)]
-pub use crate::former_names::membership::*;
-
 /// Validity of a certificate unless the cluster says otherwise: 30 days.
 pub const DEFAULT_VALIDITY_SECS: u64 = 30 * 24 * 3600;
 /// How far a certificate is backdated, so that a host with a slow clock does not refuse it.

@@ -9,9 +9,6 @@ use crate::codec::{DecodeError, Reader, put_name, put_prefix, put_socket_addr};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::{Encapsulation, Mtu, Prefix};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_body::*;
-
 /// The largest HOST body, so that it also fits the INTRODUCE datagram.
 pub const MAX_HOST_BODY_BYTES: usize = 896;
 /// The largest HOST body of a host with a certificate: both travel in one INTRODUCE.

@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use super::document::ShardLimits;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_chunks::*;
-
 /// The capacity limits.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkLimits {

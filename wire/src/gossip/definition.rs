@@ -16,9 +16,6 @@ use crate::HostId;
 use crate::codec::{DecodeError, MAX_NAME_BYTES};
 pub use crate::gossip::sites::{EntryTrial, EntryVersion as Content};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_definition::*;
-
 /// The most bytes of an encoded version. The largest text fits twice, as a trial needs.
 pub const MAX_VERSION_BYTES: usize = 1100 * 1024;
 /// The most bytes of a definition's name.

@@ -8,9 +8,6 @@
 use crate::codec::{BODY_VERSION, DecodeError, Reader};
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKey, RecordKind};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_document::*;
-
 /// The hash of a chunk.
 pub type ChunkHash = [u8; 32];
 

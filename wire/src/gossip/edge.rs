@@ -16,9 +16,6 @@ use crate::codec::DecodeError;
 use crate::edge::{EdgeDefinition, EdgePurpose, EdgeRole, is_announceable};
 use crate::service::is_service_name;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_edge::*;
-
 const VERSION: u8 = 1;
 
 /// A map that a host publishes.

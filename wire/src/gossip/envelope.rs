@@ -9,9 +9,6 @@ use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
 pub use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::gossip::record::Record;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_envelope::*;
-
 /// The current envelope format version.
 pub const ENVELOPE_VERSION: u8 = 1;
 /// First byte of a sealed pairwise datagram.

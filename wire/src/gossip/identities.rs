@@ -15,9 +15,6 @@ use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_identities::*;
-
 const VERSION: u8 = 1;
 /// The most labels of one container.
 pub const MAX_LABELS: usize = 128;

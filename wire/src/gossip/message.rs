@@ -15,9 +15,6 @@ use crate::membership::join::{certificate, put_certificate};
 use crate::membership::{RegrantRequest, SignedCertificate};
 use crate::{HostId, Prefix};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_message::*;
-
 /// Buckets of the record digest.
 pub const DIGEST_BUCKETS: usize = 64;
 /// The most version entries in one message.

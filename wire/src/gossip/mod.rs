@@ -42,6 +42,3 @@ pub use query::{QueryMessage, QueryPart};
 pub use record::{Record, RecordKey, RecordKind};
 pub use services::{DefinitionsBody, ServicesBody};
 pub use trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
-
-#[doc(hidden)]
-pub use crate::former_names::gossip::*;

@@ -11,9 +11,6 @@ use super::label_message::{MAX_ADDRESSES, addresses, put_addresses};
 use super::pods::{MAX_POD_BYTES, SIGNATURE_BYTES};
 use crate::codec::{DecodeError, Reader, put_ip};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_pod_message::*;
-
 /// The most bytes of a record in one chunk.
 pub const CHUNK_BYTES: usize = 1024;
 /// The most chunks of one record.

@@ -11,9 +11,6 @@ use crate::HostId;
 use crate::codec::{BodyError, DecodeError, Reader, put_ip};
 use crate::kubernetes::policy::{NamedPort, ObjectLabels, Pod, PolicyProtocol, Workload};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_pods::*;
-
 /// The largest body. Ordinary pods take 100 to 500 bytes.
 pub const MAX_POD_BYTES: usize = 16 * 1024;
 /// The length of the signature behind a body.

@@ -8,9 +8,6 @@ use std::net::SocketAddr;
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
 use crate::gossip::record::Record;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_presence::*;
-
 const ZERO_PREFIX: [u8; 32] = [0; 32];
 /// The size of a query that encloses another. The padding keeps its answer from amplifying a replay.
 const PADDED_BYTES: usize = 1100;

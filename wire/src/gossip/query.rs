@@ -2,9 +2,6 @@
 
 use crate::codec::{DecodeError, Reader};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_query::*;
-
 /// The longest request, and the longest chunk of an answer.
 pub const MAX_CHUNK_BYTES: usize = 1024;
 /// The most chunks of an answer. They are sent at once, so a few answers must fit the receiver's queue.

@@ -7,9 +7,6 @@ use crate::HostId;
 use crate::codec::{BODY_VERSION, DecodeError, Reader, put_socket_addr};
 use crate::gossip::body::MAX_ENDPOINTS;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_reach::*;
-
 /// The most relays that a host publishes.
 pub const MAX_RELAYS: usize = 3;
 /// The most tokens that an issuer publishes.

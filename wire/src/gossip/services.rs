@@ -21,9 +21,6 @@ use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::service::{Instance, OnFail, ServiceDefinition, TimeSpan, is_service_name};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_services::*;
-
 /// The basic body format version.
 const VERSION: u8 = 1;
 /// The format version for definitions that include copies.

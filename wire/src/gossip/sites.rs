@@ -13,9 +13,6 @@ use super::edge::PublishedTable;
 use super::record::RecordKind;
 use super::services::TimedVersion;
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_sites::*;
-
 /// The most bytes of one definition.
 pub const MAX_TEXT_BYTES: usize = 512 * 1024;
 /// Bytes of an entry in one part. Three parts fill a chunk.

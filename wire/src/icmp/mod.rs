@@ -21,9 +21,6 @@ pub use quote::{QuotedPacket, QuotedTransport, reported_mtu};
 use crate::checksum;
 use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, SctpHeader, TcpFlags, Transport, protocol};
 
-#[doc(hidden)]
-pub use crate::former_names::icmp::*;
-
 /// Longest ICMP error packet (RFC 1812, section 4.3.2.3).
 pub const MAX_IPV4_ERROR_LEN: usize = 576;
 /// Longest ICMPv6 error packet: the minimum IPv6 MTU (RFC 4443, section 2.4).

@@ -13,9 +13,6 @@ use crate::Prefix;
 use crate::packet::protocol;
 use crate::policy::RequestMatcher;
 
-#[doc(hidden)]
-pub use crate::former_names::kubernetes_policy::*;
-
 /// The annotation that puts a policy on audit, with the value `true`.
 pub const AUDIT_ANNOTATION: &str = "overlay/audit";
 /// The annotation that limits the ingress rules of a NetworkPolicy to some HTTP requests, with one `METHODS [PATHS]` per line.

@@ -15,9 +15,6 @@ use crate::codec::{BODY_VERSION, BodyError, DecodeError, MAX_NAME_BYTES, Reader,
 use crate::grant::{Grant, GrantKind};
 use crate::id::HostIdError;
 
-#[doc(hidden)]
-pub use crate::former_names::membership_certificate::*;
-
 /// The largest signed certificate, so that it fits an INTRODUCE beside a HOST record.
 pub const MAX_CERTIFICATE_BYTES: usize = 400;
 /// The current certificate format version.

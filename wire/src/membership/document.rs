@@ -19,9 +19,6 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::former_names::membership_document::*;
-
 const HEADER_PREFIX: &str = "overlay policy ";
 const VERSION: &str = "1";
 /// The longest text of rules, with comments.

@@ -13,9 +13,6 @@ use crate::membership::certificate::SignedCertificate;
 use crate::policy::DefaultPolicy;
 use crate::{Encapsulation, Prefix};
 
-#[doc(hidden)]
-pub use crate::former_names::membership_join::*;
-
 /// The size of a JOIN's content, so that every JOIN is [`MAX_SENT_BYTES`] long.
 pub const JOIN_CONTENT_BYTES: usize = MAX_SENT_BYTES - JOIN_HEADER_BYTES - AEAD_TAG_BYTES;
 /// The most pool prefixes of one cluster.

@@ -22,6 +22,3 @@ pub use issuer::IssuerBody;
 pub use join::{ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, TokenId};
 pub use policy::{MAX_POLICY_BYTES, PolicyOutcome, PolicyShard, PolicyStatus};
 pub use regrant::{GrantAction, RegrantRequest};
-
-#[doc(hidden)]
-pub use crate::former_names::membership::*;

@@ -2,9 +2,6 @@
 
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 
-#[doc(hidden)]
-pub use crate::former_names::membership_policy::*;
-
 /// Text bytes in every chunk but the last.
 pub const POLICY_CHUNK_BYTES: usize = 960;
 /// The most chunks of one text.

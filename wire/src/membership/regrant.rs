@@ -4,9 +4,6 @@ use crate::codec::{DecodeError, Reader, put_prefix};
 use crate::membership::SerialNumber;
 use crate::{HostId, Prefix};
 
-#[doc(hidden)]
-pub use crate::former_names::membership_regrant::*;
-
 /// The change to a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GrantAction {

@@ -12,9 +12,6 @@ use super::{GsoKind, VnetHeader};
 use crate::checksum;
 use crate::packet::{Headers, TcpFlags, TcpHeader, Transport, protocol};
 
-#[doc(hidden)]
-pub use crate::former_names::offload_coalesce::*;
-
 /// Open entries looked at for one packet. Beyond this many interleaved flows in one batch, flows stop coalescing.
 const OPEN_FLOWS: usize = 16;
 /// Most segments in one super-packet; the kernel counts UDP segments in at most 128 (`UDP_MAX_SEGMENTS`).

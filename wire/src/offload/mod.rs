@@ -12,9 +12,6 @@ pub use coalesce::{CoalescedPacket, Coalescer};
 pub use segment::{MAX_SUPER_PACKET_SEGMENTS, Segments, complete_checksum};
 pub use vnet::{GsoKind, VnetHeader};
 
-#[doc(hidden)]
-pub use crate::former_names::offload::*;
-
 /// Why a super-packet was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OffloadError {

@@ -28,9 +28,6 @@ pub use sctp::SctpHeader;
 pub use tcp_options::{TcpOption, TcpOptions};
 pub use transport::{IcmpHeader, TcpFlags, TcpHeader, Transport, UdpHeader};
 
-#[doc(hidden)]
-pub use crate::former_names::packet::*;
-
 /// IP protocol numbers used by the overlay (IANA registry "Protocol Numbers").
 pub mod protocol {
     /// IPv6 hop-by-hop options.

@@ -30,9 +30,6 @@ pub use warning::RuleWarning;
 
 use crate::Prefix;
 
-#[doc(hidden)]
-pub use crate::former_names::policy::*;
-
 /// The longest text of one rule, in bytes; 64 port ranges and two long selectors fit.
 pub const MAX_RULE_BYTES: usize = 2048;
 /// The most port ranges in one rule.

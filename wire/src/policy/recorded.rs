@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::DefaultPolicy;
 use crate::Prefix;
 
-#[doc(hidden)]
-pub use crate::former_names::policy_recorded::*;
-
 type LabelMap = BTreeMap<String, String>;
 
 /// The longest recording, in seconds.

@@ -23,9 +23,6 @@ pub use span::{TimeSpan, TimeSpanError};
 #[cfg(test)]
 pub(crate) use instance::tests::instance as test_instance;
 
-#[doc(hidden)]
-pub use crate::former_names::service::*;
-
 /// Which value is invalid, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]

@@ -25,9 +25,6 @@ pub(crate) use registry::{OrphanedInstance, UnreachableReason};
 pub use registry::{RegistryActor, RegistryError, ServiceRegistry, UnnamedChecks};
 pub use state::ServiceState;
 
-#[doc(hidden)]
-pub use crate::former_names::discovery_services::*;
-
 /// The catalogue as it is now, and a way to wait for the next one.
 #[derive(Debug)]
 pub struct CatalogueView {

@@ -24,9 +24,6 @@ use super::networkd::NetworkdState;
 use super::peer_findings::{PathSizes, PeerFindings};
 use crate::process::clock::unix_now;
 
-#[doc(hidden)]
-pub use crate::former_names::health_doctor_context::*;
-
 /// Inputs that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
 pub struct DaemonInputs {

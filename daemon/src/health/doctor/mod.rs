@@ -27,9 +27,6 @@ pub use remedy::{AppliedFixes, FixAction};
 use overlay_plumbing::interfaces::interfaces;
 use overlay_plumbing::{PlumbingConfig, foreign_rules};
 
-#[doc(hidden)]
-pub use crate::former_names::health_doctor::*;
-
 /// The overhead of the largest encapsulation, WireGuard over IPv6 with padding, in bytes.
 pub const OVERHEAD_BYTES: u32 = 80;
 

@@ -11,9 +11,6 @@ use std::time::SystemTime;
 
 use super::outcome::DoctorCheck;
 
-#[doc(hidden)]
-pub use crate::former_names::health_doctor_networkd::*;
-
 /// systemd's configuration directories, highest priority first.
 const DIRECTORIES: [&str; 4] = ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd"];
 /// The settings that must be off.

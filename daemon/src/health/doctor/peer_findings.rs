@@ -7,9 +7,6 @@ use overlay_wire::Encapsulation;
 
 use super::outcome::DoctorCheck;
 
-#[doc(hidden)]
-pub use crate::former_names::health_doctor_peer_findings::*;
-
 /// The results of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerFindings {

@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use overlay_plumbing::firewall::forward::FirewallRemedy;
 
-#[doc(hidden)]
-pub use crate::former_names::health_doctor_remedy::*;
-
 /// The search path for system programs, independent of the environment.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

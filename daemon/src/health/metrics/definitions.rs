@@ -3,9 +3,6 @@
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
 //! peers and services, ids of instances and checks, and fixed strings from this program; never an address, a port or a flow.
 
-#[doc(hidden)]
-pub use crate::former_names::health_metrics_definitions::*;
-
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MetricKind {

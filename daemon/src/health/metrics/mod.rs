@@ -13,6 +13,3 @@ pub use definitions::{Metric, MetricDefinition, MetricKind};
 pub use http_metrics::HttpMetrics;
 pub use page::{CONTENT_TYPE, MetricsSnapshot};
 pub(crate) use server::{MetricsServer, MetricsSource, ScrapeTimeouts};
-
-#[doc(hidden)]
-pub use crate::former_names::health_metrics::*;

@@ -71,9 +71,6 @@ use share::SourceQuotas;
 pub(crate) use tcp::FlowDirection;
 use tcp::{TcpState, TcpVerdict};
 
-#[doc(hidden)]
-pub use crate::former_names::conntrack::*;
-
 /// Flows in a shard, at most; small enough that a lock is held for nanoseconds.
 const SHARD_FLOWS: usize = 4096;
 /// The divisor of the table's capacity that gives one source's quota.

@@ -46,9 +46,6 @@ use crate::verdict::PacketOrigin;
 use audit::AuditLog;
 use store::{FlowObservation, HistoryStore};
 
-#[doc(hidden)]
-pub use crate::former_names::history::*;
-
 /// How often the flow table is searched for long connections, and the store for entries that are too old.
 const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// The active time after which a connection counts as long. Shorter ones are covered by their flow event.

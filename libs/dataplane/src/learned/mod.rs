@@ -33,9 +33,6 @@ use answer::ParsedAnswer;
 use pod_names::{AnswerSource, EvictionLimits, PodNames, Seconds};
 use reassembly::DnsReassembly;
 
-#[doc(hidden)]
-pub use crate::former_names::learned::*;
-
 /// The most pairs of a name and an address in the table. They take about 25 MB, or 60 MB with the longest names.
 pub const MAX_ENTRIES: usize = 131_072;
 /// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.

@@ -72,9 +72,6 @@ pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
 use selector::{ResolvedNames, is_name};
 
-#[doc(hidden)]
-pub use crate::former_names::policy::*;
-
 /// The most possible matches that are examined for one flow.
 const MAX_UNCERTAIN_RULES: usize = 64;
 

@@ -15,9 +15,6 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Encapsulation;
 
-#[doc(hidden)]
-pub use crate::former_names::probing::*;
-
 /// How often the control must be answered before a probe counts as failed. Random loss of a fifth of all packets passes for a
 /// fault in fewer than one check of 100,000.
 const PROOFS: usize = 8;

@@ -47,9 +47,6 @@ pub use unchecked::{SweepResult, UncheckedSweep};
 
 pub use crate::conntrack::ConnectionResets;
 
-#[doc(hidden)]
-pub use crate::former_names::service::*;
-
 /// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]
 pub struct NatContext<'a> {

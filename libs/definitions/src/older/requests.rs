@@ -27,10 +27,6 @@ use overlay_wire::gossip::sites::{EntryKey, SitesEntryKind};
 use super::meaning;
 use crate::definition::{Definition, key_named, refusal};
 
-// Aliases for items that have been renamed, so that outside programs keep compiling.
-#[doc(hidden)]
-pub use crate::former_names::older_requests::*;
-
 /// Converts a legacy key to a [`DefinitionId`], without validating the name.
 ///
 /// Returns `None` for the entry in which a proxy reports its state, because that is not a definition.

@@ -19,9 +19,6 @@ use serde::{Deserialize, Serialize};
 use super::placeholder;
 use super::requests::key_of;
 
-#[doc(hidden)]
-pub use crate::former_names::older_sites::*;
-
 /// How often versions that cannot be imported yet are looked at.
 const RETRY_MS: u64 = 5000;
 /// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.

@@ -33,9 +33,6 @@ use crate::HostKind;
 use crate::coordinator::HostState;
 use crate::sites::SitesPlan;
 
-#[doc(hidden)]
-pub use crate::former_names::exposure::*;
-
 /// The cluster as one host knows it at one moment.
 #[derive(Debug, Clone)]
 pub struct ExposureContext {

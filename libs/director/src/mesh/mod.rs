@@ -22,9 +22,6 @@ pub use self::pairs::PairMetrics;
 use crate::former_instances::FormerInstances;
 pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServicePorts};
 
-#[doc(hidden)]
-pub use crate::former_names::mesh::*;
-
 /// How long a port that has left the mesh still serves its connections. The proxy closes idle ones sooner.
 const DRAIN_MS: u64 = 90_000;
 /// How long tickets still lead to an instance that no rule names. The proxy hears of a change after the packet path does.

@@ -68,9 +68,6 @@ pub(crate) use self::visitors::admits_client;
 use crate::ClusterView;
 pub use crate::definitions::TrialVerdict;
 
-#[doc(hidden)]
-pub use crate::former_names::sites::*;
-
 /// The kinds of definition that belong to sites and the mesh.
 pub const KINDS: [DefinitionKind; 6] = DefinitionKind::HTTP;
 

@@ -14,9 +14,6 @@ pub use agreement::{AgreementDatagram, CompletedHandshake, KeyAgreement};
 pub use keys::{AesOpenError, AesParties, AesParty, CounterRange, LocalParty, OpenedAesPacket, OpeningKeys};
 pub use sender::{CounterReservation, ReservationRequest};
 
-#[doc(hidden)]
-pub use crate::former_names::aes::*;
-
 /// Whether the processor has instructions for AES and GHASH. The library's portable code is slower than ChaCha20.
 #[must_use]
 pub fn has_instructions() -> bool {

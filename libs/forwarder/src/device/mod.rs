@@ -18,9 +18,6 @@ use overlay_wire::Mtu;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::CoalesceMode;
 
-#[doc(hidden)]
-pub use crate::former_names::device::*;
-
 /// The index of a TUN queue and its worker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct QueueIndex(pub u16);

@@ -32,9 +32,6 @@ use next_hops::NextHops;
 pub use programs::FastPathPrograms;
 use table::{OffloadTable, OffloadTiming};
 
-#[doc(hidden)]
-pub use crate::former_names::fast_path::*;
-
 /// How often flows are reviewed, unless that would take more than a twentieth of a processor.
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 19;

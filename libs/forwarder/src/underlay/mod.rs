@@ -17,6 +17,3 @@ pub use receive::{ReceiveBatch, SocketMessage, UdpMessage};
 pub use segment_sizes::SegmentSizes;
 pub use send::{FlushOutcome, OuterDestination, SendBatch};
 pub use socket::{ListenPort, OuterFragments, RawProtocol, SocketError, UnderlayFamily, open_raw, open_udp};
-
-#[doc(hidden)]
-pub use crate::former_names::underlay::*;

@@ -11,9 +11,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::address::{CONTROL_LEN, ControlBuffer, read_address, read_control};
 
-#[doc(hidden)]
-pub use crate::former_names::underlay_receive::*;
-
 /// One received message: a datagram, or a run of equal-size datagrams joined by the kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketMessage<Bytes> {

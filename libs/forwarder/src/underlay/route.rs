@@ -13,9 +13,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netlink;
 
-#[doc(hidden)]
-pub use crate::former_names::underlay_route::*;
-
 /// A route to an underlay address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnderlayRoute {

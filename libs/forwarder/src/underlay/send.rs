@@ -15,9 +15,6 @@ use std::time::{Duration, Instant};
 use super::address::{CONTROL_LEN, ControlBuffer, ControlWriter, write_address};
 use super::socket::{OuterFragments, TTL, set_outer_fragments};
 
-#[doc(hidden)]
-pub use crate::former_names::underlay_send::*;
-
 /// Most datagrams in one run (`UDP_MAX_SEGMENTS` of the oldest kernels with `UDP_SEGMENT`).
 const MAX_SEGMENTS: usize = 64;
 /// Most bytes in one run: the largest UDP payload over IPv4.

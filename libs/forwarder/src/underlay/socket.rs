@@ -12,9 +12,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::wireguard::lanes::{LANE_AT, OWN_PORT};
 
-#[doc(hidden)]
-pub use crate::former_names::underlay_socket::*;
-
 /// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
 /// fills any buffer and delays other packets: by 5 ms with 8 MiB, and by 2.6 ms with 1 MiB, which costs a tenth of its
 /// rate.

@@ -9,9 +9,6 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-#[doc(hidden)]
-pub use crate::former_names::wireguard_order::*;
-
 /// How far a counter may be ahead of an unsent one. `boringtun` accepts 1,024, the smallest window in use; the rest is left for what
 /// the handshake thread seals.
 const MAX_AHEAD: u64 = 896;

@@ -77,9 +77,6 @@ pub(crate) use transmit::needs_fragments;
 pub use transmit::{OutgoingPackets, SendSockets};
 use watch::EpollWatch;
 
-#[doc(hidden)]
-pub use crate::former_names::worker::*;
-
 /// A batch from the device ends after this many packets or bytes, because its packets wait for the flush that ends the iteration.
 const BATCH_PACKETS: usize = 64;
 const BATCH_BYTES: usize = 128 * 1024;

@@ -8,9 +8,6 @@ use serde_json::Value;
 
 use crate::values::{ValidationError, read};
 
-#[doc(hidden)]
-pub use crate::former_names::kubernetes_fields::*;
-
 /// A field that must be a valid `T`. It is checked during translation, so that an error closes only the rules that depend on it.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]

@@ -28,6 +28,3 @@ pub use self::cluster::{ClusterLookup, SecretError};
 pub use self::spec::{Annotations, IngressObject, IngressSpec};
 pub use self::translation::{IngressCache, IngressTranslation, translate};
 pub use self::verdict::{GENERAL_DIFFERENCES, IngressFidelity, IngressRefusal, IngressVerdict, IngressWarning};
-
-#[doc(hidden)]
-pub use crate::former_names::kubernetes_ingress::*;

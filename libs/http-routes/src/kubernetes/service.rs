@@ -9,9 +9,6 @@ use super::plan::{InstanceSource, PlannedPool};
 use crate::names::is_below;
 use crate::rule::UpstreamProtocol;
 
-#[doc(hidden)]
-pub use crate::former_names::kubernetes_service::*;
-
 /// The `spec` of a Service.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -5,9 +5,6 @@ use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, Pack
 
 use super::{COMMENT, FIREWALL, FirewallManager, ForeignChain, chains_at, problem};
 
-#[doc(hidden)]
-pub use crate::former_names::firewall_forward::*;
-
 /// Stands for the link of any container.
 pub(super) const CONTAINER: PacketInterface<'static> = PacketInterface::Named("ov0000000000");
 

@@ -6,9 +6,6 @@ use std::sync::Arc;
 
 use crate::desired::VethAttachment;
 
-#[doc(hidden)]
-pub use crate::former_names::nft_script::*;
-
 type ScriptWriter = Arc<dyn Fn(&[VethAttachment]) -> String + Send + Sync>;
 
 /// Input for `nft -f` that replaces some tables.

@@ -8,9 +8,6 @@ use std::path::Path;
 
 use overlay_control::api::PortProtocol;
 
-#[doc(hidden)]
-pub use crate::former_names::ports_listeners::*;
-
 /// The most processes searched for a socket's owner.
 const MAX_PROCESSES: usize = 65_536;
 

@@ -16,9 +16,6 @@ use crate::PlumbingConfig;
 use crate::nft::{line, list_of, prefix_set};
 use crate::ports::visit_flows;
 
-#[doc(hidden)]
-pub use crate::former_names::tables_edge::*;
-
 /// The containers that leave with one egress address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EgressSnat {

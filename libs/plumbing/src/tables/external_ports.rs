@@ -27,9 +27,6 @@ use crate::PlumbingConfig;
 use crate::desired::{IpFamily, gateway_address, source_for};
 use crate::nft::{FROM_OTHER_ENGINES, dns_bridge_sets, line, list_of, prefix_set};
 
-#[doc(hidden)]
-pub use crate::former_names::tables_external_ports::*;
-
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
 

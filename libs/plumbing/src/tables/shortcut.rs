@@ -22,9 +22,6 @@ use crate::desired::{IpFamily, VethAttachment};
 use crate::nft::{bindings, line, list_of, prefix_set, sources};
 use crate::{LearnedRoutes, PlumbingConfig};
 
-#[doc(hidden)]
-pub use crate::former_names::tables_shortcut::*;
-
 // Fields of the IPv4 header (RFC 791, section 3.1), by offset and length in bits.
 const FLAGS_AND_OFFSET: &str = "@nh,48,16";
 const TTL: &str = "@nh,64,8";

@@ -15,6 +15,3 @@ pub use answer::{
 pub use body::{CheckUpdate, catalog, catalog_end, check, check_update, service};
 pub use ports::named_ports;
 pub use time::{duration, span};
-
-#[doc(hidden)]
-pub use crate::former_names::consul::*;

@@ -2,7 +2,6 @@
 //!
 //! The source is read as text. A module imports its sibling where any of its files has a path (`crate::…` or `super::…`) that leads
 //! into the sibling, also through re-exports. A folder's own module and its children are one unit. Comments and test code do not count.
-//! Nor does `former_names`, whose aliases lead back to the module that re-exports them.
 
 use anyhow::{Context as _, Result};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -75,7 +74,7 @@ fn shortest_path<'a>(imports: &'a Imports<'_>, from: &'a str, to: &str) -> Optio
 
 fn imports(sources: &Sources) -> Imports<'_> {
     let is_left_out =
-        |part: &&str| ["tests", "testing", "bin", "former_names"].contains(part) || part.ends_with("_tests");
+        |part: &&str| ["tests", "testing", "bin"].contains(part) || part.ends_with("_tests");
     let files = sources.iter().map(|(file, text)| (file.as_str(), module_of(file), code(text)));
     let files: Vec<_> = files.filter(|(_, module, _)| !module.iter().any(is_left_out)).collect();
     let modules: BTreeSet<&[&str]> = files.iter().map(|(_, module, _)| &module[..]).collect();

@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::{MALFORMED, VersionId, emit, parse};
 use crate::codec::{DecodeError, Reader};
 
-#[doc(hidden)]
-pub use crate::former_names::gossip_definition_message::*;
-
 /// The most requests in one message.
 pub const MAX_REQUESTS: usize = 48;
 /// A subtree with more ids than this is described by its children's digests.

@@ -35,9 +35,6 @@ pub use rule_list::RuleRef;
 use super::FlowTuple;
 pub use super::learned_names::{FlowAge, LearnedNames};
 
-#[doc(hidden)]
-pub use crate::former_names::policy_pod_policy::*;
-
 /// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
 pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
 /// How many addresses at the start of a node's prefix are the node's own.

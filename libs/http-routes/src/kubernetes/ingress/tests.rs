@@ -123,35 +123,6 @@ fn oauth2_proxy_on_the_same_host_is_understood() {
     assert_eq!(auth.rule.sign_in.unwrap().0, "/oauth2/start?rd=");
 }
 
-#[test]
-#[expect(deprecated)]
-fn untyped_view_reads_and_claims_like_the_typed_one() {
-    let backend = json!({ "service": { "name": "web", "port": { "name": "http" } } });
-    let spec = json!({ "defaultBackend": backend, "rules": [{ "host": "a.test" }, { "host": "b.test" }] });
-    let mut ingress = crate::ingress::Ingress::read(&Value::Null, &spec);
-    assert_eq!(ingress.settings.as_ref().unwrap().rule["max_body"], "1048576B");
-
-    let mut claims = crate::claims::HostClaims::default();
-    claims.insert("a.test", "first", "");
-    ingress.claim(&mut claims, ("second", ""));
-    assert_eq!(Vec::from_iter(ingress.names()), ["b.test"]);
-    assert_eq!(ingress.paths[0].port, "http");
-    assert!(ingress.settings.is_err());
-}
-
-#[test]
-#[expect(deprecated)]
-fn untyped_view_refuses_a_map_of_users() {
-    for (format, is_read) in [("auth-file", true), ("auth-map", false)] {
-        let annotations = json!({
-            "nginx.ingress.kubernetes.io/auth-type": "basic",
-            "nginx.ingress.kubernetes.io/auth-secret": "users",
-            "nginx.ingress.kubernetes.io/auth-secret-type": format,
-        });
-        assert_eq!(crate::ingress::Ingress::read(&annotations, &json!({})).settings.is_ok(), is_read);
-    }
-}
-
 proptest! {
     #[test]
     fn any_value_is_read_without_a_panic(
