@@ -16,7 +16,7 @@ write_files:
   - path: /run/overlayd-setup
     permissions: "0600"
     content: |
-      URL=https://files.example.org/overlayd-0.6.0-x86_64.tar.gz
+      URL=https://files.example.org/overlayd-0.7.0-x86_64.tar.gz
       SHA256=REPLACE
       TOKEN=OVL1-REPLACE
 

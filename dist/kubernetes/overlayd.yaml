@@ -302,7 +302,7 @@ spec:
         seLinuxOptions: { type: spc_t }
       initContainers:
         - name: install
-          image: localhost/overlayd:0.6.0
+          image: localhost/overlayd:0.7.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, install]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -321,7 +321,7 @@ spec:
       containers:
         # Carries the packets. It has capabilities and no credentials.
         - name: overlayd
-          image: localhost/overlayd:0.6.0
+          image: localhost/overlayd:0.7.0
           imagePullPolicy: IfNotPresent
           command: [overlayd, --take-over, --linger]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -358,7 +358,7 @@ spec:
             - { name: machine-id, mountPath: /etc/machine-id, readOnly: true }
         # Reads the API for overlayd. It has credentials and no capabilities.
         - name: agent
-          image: localhost/overlayd:0.6.0
+          image: localhost/overlayd:0.7.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, agent]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -473,7 +473,7 @@ spec:
         seLinuxOptions: { type: spc_t }
       initContainers:
         - name: find-api-server
-          image: localhost/overlayd:0.6.0
+          image: localhost/overlayd:0.7.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, find-api-server]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -487,7 +487,7 @@ spec:
             - { name: api-address, mountPath: /run/overlay-api }
       containers:
         - name: issuer
-          image: localhost/overlayd:0.6.0
+          image: localhost/overlayd:0.7.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, issuer]
           terminationMessagePolicy: FallbackToLogsOnError

@@ -12,4 +12,4 @@ overlay:
     # No host may have a network inside the pool. It cannot be changed later.
     overlay_pool: 10.42.0.0/16,fd42::/48
     # What `cargo lab dist --static` writes, on the machine that runs Ansible.
-    overlay_tarball: overlayd-0.6.0-{{ ansible_facts.architecture }}.tar.gz
+    overlay_tarball: overlayd-0.7.0-{{ ansible_facts.architecture }}.tar.gz
