@@ -7,6 +7,7 @@ mod retry_after;
 use std::error::Error;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::client::ClientBuilder;
@@ -15,7 +16,7 @@ use kube::{Api, Client, Config};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::Prefix;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 
 use self::retry_after::RetryAfterClient;
 pub(crate) use self::retry_after::metrics;
@@ -70,7 +71,7 @@ pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
 
 /// Jitters a pause to between half and all of it, so that the nodes do not retry together.
 pub(crate) fn spread(pause: Duration) -> Duration {
-    pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)
+    pause.mul_f64(0.5 + f64::from(UnwrapErr(SysRng).next_u32()) / f64::from(u32::MAX) / 2.0)
 }
 
 fn credentials() -> Result<Config, ApiError> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use blake2::{Blake2s256, Digest as _};
+use getrandom::SysRng;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff;
@@ -15,7 +16,7 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use overlay_control::api::Problem;
 use parking_lot::Mutex;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::sync::mpsc;
 
 use crate::api;
@@ -124,7 +125,7 @@ impl EventRecorder {
         Event {
             // The name is chosen here, so that a second attempt cannot write the event twice.
             metadata: ObjectMeta {
-                name: Some(name(OsRng.next_u64())),
+                name: Some(name(UnwrapErr(SysRng).next_u64())),
                 namespace: Some(namespace),
                 ..ObjectMeta::default()
             },

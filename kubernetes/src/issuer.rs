@@ -19,9 +19,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use overlay_control::api::{IssuerStateLoan, NodeMembershipRequest, NodeMembershipResponse, SecretText};
 use overlay_control::{ApiError, Code};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
@@ -185,7 +186,7 @@ async fn lend(
         .take(MAX_SEEDS)
         .map(|node| (node.certificate_info.name.clone(), node.addresses.clone()))
         .collect();
-    let session = OsRng.next_u64();
+    let session = UnwrapErr(SysRng).next_u64();
     let mut lending = IssuerStateLoan { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
     for _ in 0..MAX_LENDING_STEPS {
         match call_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {

@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use overlay_control::api::{
     CertifiedNode, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, SecretText,
@@ -13,7 +14,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -317,7 +318,7 @@ fn deleted() -> ApiError {
 
 /// Jitters a pause to between half and all of it, so that nodes do not retry together.
 fn jittered(pause: Duration) -> Duration {
-    pause * (500 + OsRng.next_u32() % 500) / 1000
+    pause * (500 + UnwrapErr(SysRng).next_u32() % 500) / 1000
 }
 
 #[cfg(test)]

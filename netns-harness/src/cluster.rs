@@ -4,7 +4,8 @@ use anyhow::Result;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
-use rand_core::{OsRng, RngCore as _};
+use getrandom::SysRng;
+use rand_core::{Rng as _, UnwrapErr};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
@@ -25,7 +26,7 @@ pub struct Identity(SigningKey);
 /// A fresh Ed25519 key.
 pub fn signing_key() -> SigningKey {
     let mut seed = [0; 32];
-    OsRng.fill_bytes(&mut seed);
+    UnwrapErr(SysRng).fill_bytes(&mut seed);
     SigningKey::from(seed)
 }
 

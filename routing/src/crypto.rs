@@ -10,7 +10,7 @@ use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit, Payload};
 use overlay_wire::HostId;
 use overlay_wire::gossip::key_proof::KeyProof;
-use rand_core::CryptoRngCore;
+use rand_core::CryptoRng;
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 use zeroize::Zeroizing;
 
@@ -126,7 +126,7 @@ pub(crate) fn introduce_signed_bytes(
 }
 
 /// Draws a private key. The curves' own constructors need a newer `rand_core` than the one in this crate's public signatures.
-pub(crate) fn random_key<Key: From<[u8; 32]>>(rng: &mut impl CryptoRngCore) -> Key {
+pub(crate) fn random_key<Key: From<[u8; 32]>>(rng: &mut impl CryptoRng) -> Key {
     let mut bytes = Zeroizing::new([0; 32]);
     rng.fill_bytes(bytes.as_mut_slice());
     Key::from(*bytes)

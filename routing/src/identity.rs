@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest};
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
 use overlay_wire::HostId;
-use rand_core::CryptoRngCore;
+use rand_core::CryptoRng;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
@@ -28,7 +28,7 @@ pub struct IdentityKey(SigningKey);
 
 impl IdentityKey {
     /// Generates a new key.
-    pub fn generate(rng: &mut impl CryptoRngCore) -> Self {
+    pub fn generate(rng: &mut impl CryptoRng) -> Self {
         Self(random_key(rng))
     }
 

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use getrandom::SysRng;
 use overlay_control::api::{PeerStatus, Status};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, ip, ip_batch, netns, ping, wait_for};
@@ -10,7 +11,7 @@ use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
 use overlay_wire::gossip::Record;
 use overlay_wire::gossip::codec::Reader;
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Output;
 use std::time::{Duration, Instant};
@@ -204,7 +205,7 @@ impl TestJoiner {
     pub fn new(namespace: &str, token: &str, name: &str, identity: IdentityKey) -> Result<TestJoiner> {
         let token: Token = token.parse()?;
         let mut seed = [0; 32];
-        OsRng.fill_bytes(&mut seed);
+        UnwrapErr(SysRng).fill_bytes(&mut seed);
         let joiner = Joiner::new(token, &identity, name, seed, Instant::now(), Duration::from_secs(60))?;
         let socket = netns::within(namespace, || UdpSocket::bind("0.0.0.0:0").context("binding a UDP socket"))?;
         socket.set_nonblocking(true)?;
@@ -249,5 +250,5 @@ impl TestJoiner {
 
 /// A fresh identity.
 pub fn fresh_identity() -> IdentityKey {
-    IdentityKey::generate(&mut OsRng)
+    IdentityKey::generate(&mut UnwrapErr(SysRng))
 }

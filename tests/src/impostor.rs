@@ -5,6 +5,7 @@ use anyhow::{Context as _, Result, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest as _};
+use getrandom::SysRng;
 use overlay_config::secret::read_key;
 use overlay_netns_harness::{Lab, netns};
 use overlay_routing::gossip::{Gossip, GossipConfig, MembershipConfig, OwnHost, cluster_id};
@@ -13,7 +14,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::{PolicyShard, SignedCertificate};
 use overlay_wire::{Encapsulation, HostId, Mtu};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -65,7 +66,7 @@ impl Impostor {
         let socket = netns::within(&namespace, || UdpSocket::bind(address).with_context(|| format!("{address}")))?;
         socket.set_read_timeout(Some(Duration::from_millis(20)))?;
         let (mut seed, now) = ([0; 32], Instant::now());
-        OsRng.fill_bytes(&mut seed);
+        UnwrapErr(SysRng).fill_bytes(&mut seed);
         let unix = SystemTime::now().duration_since(UNIX_EPOCH)?;
         // As a start of the daemon now would have: above every run before, below every later one.
         let epoch = unix.as_millis() as u64;
@@ -128,7 +129,7 @@ impl Impostor {
         let own = self.gossip.own_host().clone();
         let config = GossipConfig { identity, cluster, own, members: Vec::new(), foreign: Vec::new() };
         let mut seed = [0; 32];
-        OsRng.fill_bytes(&mut seed);
+        UnwrapErr(SysRng).fill_bytes(&mut seed);
         self.gossip = Gossip::new(config, seed, Instant::now(), unix.as_millis() as u64)?;
         Ok(self.gossip.set_membership(membership, Instant::now())?)
     }

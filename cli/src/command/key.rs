@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use getrandom::SysRng;
 use overlay_config::PublicKey;
 use overlay_config::secret::{self, SecretFileError};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use zeroize::Zeroizing;
 
 use super::Context;
@@ -17,7 +18,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: KeyCommand) -> CliResult {
     let (public, path) = match verb {
         KeyCommand::Generate { out, kind } => {
             let mut key = Zeroizing::new([0; 32]);
-            OsRng.fill_bytes(key.as_mut_slice());
+            UnwrapErr(SysRng).fill_bytes(key.as_mut_slice());
             secret::write_key(&out, &key).map_err(|error| written(&out, &error))?;
             (public(&key, kind), out)
         }

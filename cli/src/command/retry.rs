@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::{ApiError, Request, Response, call};
 use overlay_control::client::DEFAULT_TIMEOUT;
 use overlay_control::codes::Code;
 use overlay_control::{ControlClient, ControlError};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 
 use super::Context;
 use crate::output::CliError;
@@ -48,7 +49,7 @@ impl RetryBackoff {
             self.has_told_user = true;
         }
 
-        let share = f64::from(OsRng.next_u32()) / f64::from(u32::MAX);
+        let share = f64::from(UnwrapErr(SysRng).next_u32()) / f64::from(u32::MAX);
         std::thread::sleep(self.window.mul_f64(share));
         self.window = (self.window * 2).min(MAX_WINDOW);
         Ok(())

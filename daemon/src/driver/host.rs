@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use getrandom::SysRng;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_dataplane::RateTable;
@@ -23,7 +24,7 @@ use overlay_services::kubernetes::TableReceiver;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
 use parking_lot::Mutex;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 
 use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::names::NameState;
@@ -160,6 +161,6 @@ impl DirectorHost for DriverParts {
     }
 
     fn random(&self) -> u32 {
-        OsRng.next_u32()
+        UnwrapErr(SysRng).next_u32()
     }
 }

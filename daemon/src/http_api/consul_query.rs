@@ -6,8 +6,9 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
+use getrandom::SysRng;
 use overlay_services::consul::{ConsulFilter, duration};
-use rand_core::RngCore as _;
+use rand_core::{Rng as _, UnwrapErr};
 
 use super::HttpState;
 use super::refusal::HttpError;
@@ -88,7 +89,7 @@ impl ConsulQuery {
         };
         let wait = if wait.is_zero() { USUAL_WAIT } else { wait.min(MAX_WAIT) };
         // Jitter keeps clients that started together from returning together.
-        let jitter = (wait / 16).mul_f64(f64::from(rand_core::OsRng.next_u32()) / f64::from(u32::MAX));
+        let jitter = (wait / 16).mul_f64(f64::from(UnwrapErr(SysRng).next_u32()) / f64::from(u32::MAX));
         let meta = pairs.all("node-meta").into_iter();
         let filter = ConsulFilter {
             tags: pairs.all("tag").into_iter().filter(|tag| !tag.is_empty()).collect(),

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use getrandom::SysRng;
 use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::lease::write_durably;
@@ -15,7 +16,7 @@ use overlay_routing::gossip::{PresenceCheck, PresenceReport, PresenceTarget, Sta
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep_until};
@@ -115,7 +116,7 @@ impl CopyCheck {
     /// Asks members, and the machine of the last start. `boot_epoch` is that of this run, or 0 before it.
     pub(crate) async fn query_presence(&self, boot_epoch: u64) -> PresenceReport {
         let mut seed = [0; 32];
-        OsRng.fill_bytes(&mut seed);
+        UnwrapErr(SysRng).fill_bytes(&mut seed);
         let mut check = PresenceCheck::new(&self.identity, self.cluster, boot_epoch, &self.targets(), seed);
         let sockets =
             [self.socket(Ipv4Addr::UNSPECIFIED.into()).await, self.socket(Ipv6Addr::UNSPECIFIED.into()).await];
@@ -184,7 +185,7 @@ impl CopyCheck {
             .chain(configured)
             .filter(|member| member.identity != own && !member.endpoints.is_empty())
             .collect();
-        targets.sort_by_cached_key(|_| OsRng.next_u32());
+        targets.sort_by_cached_key(|_| UnwrapErr(SysRng).next_u32());
         targets.truncate(MAX_TARGETS);
         let former =
             self.last.iter().flat_map(|last| &last.endpoints).filter(|endpoint| !self.now.endpoints.contains(endpoint));

@@ -1,5 +1,6 @@
 //! Creating a cluster: a new authority or one from a backup, and this host as its first member and issuer.
 
+use getrandom::SysRng;
 use overlay_config::PublicKey;
 use overlay_control::api::{InitRequest, RestoreRequest};
 use overlay_control::{ApiError, Code};
@@ -10,7 +11,7 @@ use overlay_routing::membership::{
 use overlay_wire::Prefix;
 use overlay_wire::codec::{MAX_NAME_BYTES, is_name};
 use overlay_wire::membership::{ClusterSettings, MemberLabels, MemberRights};
-use rand_core::OsRng;
+use rand_core::UnwrapErr;
 
 use super::backup::{decode_export, open_export};
 use super::saved::SavedMembership;
@@ -59,7 +60,8 @@ pub(crate) fn create(
     };
     let config =
         IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
-    let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config).map_err(|error| invalid(error.to_string()))?;
+    let mut issuer =
+        Issuer::found(CaKey::generate(&mut UnwrapErr(SysRng)), config).map_err(|error| invalid(error.to_string()))?;
     let mut saved = admit_first_member(&mut issuer, identity, name, Vec::new(), MemberLabels::new())
         .map_err(|error| invalid(error.to_string()))?;
     saved.trusted_underlay.clone_from(&request.trusted_underlay);

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use overlay_control::api::{
     Invitation, InviteRequest, MembershipResponse, NodeMembershipRequest, Response, SecretText, TokenInfo,
 };
@@ -36,7 +37,7 @@ use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::reach::MAX_TOKENS;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{GrantAction, MemberRights, RegrantRequest, SignedCertificate, TokenId};
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use tokio::sync::{mpsc, watch};
 
 use super::issuer_state;
@@ -329,7 +330,7 @@ impl IssuerTask {
         let (names, endpoints) = (self.names(), self.endpoints());
         let (revoked, trusted) = (self.member_state.revoked.load_full(), self.ca_keys_in_use());
         let mut nonce = [0; 24];
-        OsRng.fill_bytes(&mut nonce);
+        UnwrapErr(SysRng).fill_bytes(&mut nonce);
         let context = JoinContext {
             identity: &self.identity,
             certificate: &own,
@@ -599,7 +600,7 @@ impl IssuerTask {
             allow: Vec::new(),
         };
         let mut random = [0; 24];
-        OsRng.fill_bytes(&mut random);
+        UnwrapErr(SysRng).fill_bytes(&mut random);
         let (now, public) = (unix_now(), self.identity.public());
         let ttl = token_request.ttl_secs;
         let pending =

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use getrandom::SysRng;
 use overlay_config::Config;
 use overlay_control::api::{
     CertifiedNode, IssuerStateLoan, MembershipResponse, NodeMembershipResponse, Response, SecretText,
@@ -20,7 +21,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{ClusterSettings, SignedCertificate};
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
-use rand_core::OsRng;
+use rand_core::UnwrapErr;
 use zeroize::Zeroizing;
 
 use super::create::{SUBNET_V4, SUBNET_V6};
@@ -99,7 +100,7 @@ fn first_issuer(pod_ranges: &[Prefix], outside: &[Prefix], listen_port: u16) -> 
         mtu: None,
     };
     let config = IssuerConfig { settings, subnet_v4, subnet_v6, validity_secs: DEFAULT_VALIDITY_SECS };
-    let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config)?;
+    let mut issuer = Issuer::found(CaKey::generate(&mut UnwrapErr(SysRng)), config)?;
     for range in pod_ranges {
         let pending = issuer.reserve(*range)?;
         issuer.commit(pending).expect("no other change was prepared");

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_config::{Config, HttpProxy, PublicKey};
 use overlay_control::{ApiError, Code};
 use overlay_forwarder::underlay::route::are_private_elsewhere;
@@ -16,7 +17,7 @@ use overlay_forwarder::underlay::{ListenPort, SocketError, UnderlayFamily, open_
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, JoinerError, Token, TokenError};
 use overlay_wire::membership::{JoinAdmission, JoinRefusal};
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use tokio::net::UdpSocket;
 
 use super::join_calls::JoinCalls;
@@ -89,7 +90,7 @@ pub(crate) async fn join(
     let endpoints = token.endpoints.clone();
 
     let mut seed = [0; 32];
-    OsRng.fill_bytes(&mut seed);
+    UnwrapErr(SysRng).fill_bytes(&mut seed);
     let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(cannot_begin)?;
     let mut calls = JoinCalls::start(&listeners, proxy, joiner.request(), mark);
     let outcome = exchange(joiner, config, &mut calls, udp_port).await?;

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use getrandom::SysRng;
 use overlay_config::secret;
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
-use rand_core::OsRng;
+use rand_core::UnwrapErr;
 
 use crate::process::errors::key_remedy;
 
@@ -64,7 +65,7 @@ pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
             Err(refused(secret::SecretFileError::Io { path: path.to_owned(), error }))
         }
         found if is_empty || found.is_err() => {
-            let key = IdentityKey::generate(&mut OsRng);
+            let key = IdentityKey::generate(&mut UnwrapErr(SysRng));
             secret::write_key(path, &key.to_bytes()).map_err(refused)?;
             Ok(key)
         }

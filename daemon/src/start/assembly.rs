@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use getrandom::SysRng;
 use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::Conntrack;
@@ -30,7 +31,7 @@ use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
 use overlay_wire::definition::VersionAuthor;
 use overlay_wire::{Encapsulation, HostId, Mtu};
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use tokio::sync::{mpsc, watch};
 
 use super::ProcessState;
@@ -110,7 +111,7 @@ fn wireguard_keys(config: &Config) -> Result<WireguardKeyPair, ApiError> {
         });
     }
     let mut secret = zeroize::Zeroizing::new([0; 32]);
-    OsRng.fill_bytes(secret.as_mut());
+    UnwrapErr(SysRng).fill_bytes(secret.as_mut());
     Ok(WireguardKeyPair::from_secret(*secret))
 }
 
@@ -331,7 +332,7 @@ fn packet_path(
     tables_start: Instant,
 ) -> Result<(PacketPath, Vec<WorkerInbox>), ApiError> {
     let mut seed = [0; 16];
-    OsRng.fill_bytes(&mut seed);
+    UnwrapErr(SysRng).fill_bytes(&mut seed);
     let conntrack = Conntrack::new(config.limits.conntrack_entries as usize, seed, tables_start);
     let (offloader, conntrack) = FastPathHandle::start(config, mtu, &shared, conntrack);
     let channels =
@@ -397,7 +398,7 @@ fn shared_state(
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
     let (worker_event, worker_events) = mpsc::channel(64);
     let mut translator_seed = [0; 16];
-    OsRng.fill_bytes(&mut translator_seed);
+    UnwrapErr(SysRng).fill_bytes(&mut translator_seed);
     let capacity = config.limits.conntrack_entries as usize / 4;
     let translator = match run {
         Some(inherited) => {
@@ -418,7 +419,7 @@ fn shared_state(
         } else {
             start
         },
-        probe_id: run.map_or((OsRng.next_u32() >> 16) as u16, |run| run.probe_id),
+        probe_id: run.map_or((UnwrapErr(SysRng).next_u32() >> 16) as u16, |run| run.probe_id),
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
         relayed: Default::default(),
@@ -548,7 +549,7 @@ fn gossip(
         foreign: foreign_prefixes(&config),
     };
     let mut seed = [0; 32];
-    OsRng.fill_bytes(&mut seed);
+    UnwrapErr(SysRng).fill_bytes(&mut seed);
     let refused = |error: overlay_routing::gossip::GossipError| {
         ApiError::new(Code::Config, "gossip cannot start", error.to_string(), "shorten the list in the configuration")
     };

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use overlay_routing::gossip::StreamTarget;
 use overlay_wire::HostId;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
@@ -98,7 +99,7 @@ async fn keep_stream(desired: TargetKey, local: Arc<StreamContext>) {
             break;
         }
         // All callers of a listener lose it at the same moment.
-        sleep(pause / 2 + pause * (OsRng.next_u32() % 64) / 64).await;
+        sleep(pause / 2 + pause * (UnwrapErr(SysRng).next_u32() % 64) / 64).await;
         pause = (pause * 2).min(BACKOFF.1);
     }
     streams.join_all().await;

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use getrandom::SysRng;
 use overlay_config::{Config, ForeignKind, secret};
 use overlay_control::{ApiError, Code};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::Prefix;
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use zeroize::Zeroizing;
 
 use super::plan::{InterfaceState, ReadOnlyPeer, SetPlan, UapiRefusal, plan};
@@ -168,11 +169,12 @@ impl WgDevice {
             .layer_editor
             .change_layer(|layer, config| {
                 let present = self.present(config, layer);
-                let plan = plan(set, &present, &layer.peers, &read, OsRng.next_u32()).map_err(|refusal| {
-                    let error = ApiError::new(Code::Invalid, "refused", &refusal.what, &refusal.next);
-                    refused = Some(refusal);
-                    error
-                })?;
+                let plan =
+                    plan(set, &present, &layer.peers, &read, UnwrapErr(SysRng).next_u32()).map_err(|refusal| {
+                        let error = ApiError::new(Code::Invalid, "refused", &refusal.what, &refusal.next);
+                        refused = Some(refusal);
+                        error
+                    })?;
                 let SetPlan { peers, secrets } = plan;
                 if peers == layer.peers {
                     return Ok(false);

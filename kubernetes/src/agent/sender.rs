@@ -6,11 +6,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use getrandom::SysRng;
 use overlay_control::api::{KubeProxyMode, KubernetesStatus, Problem, call};
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::kubernetes::policy::PolicyChanges;
 use overlay_wire::kubernetes::{SyncPosition, TableChanges};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::time::{Instant, timeout_at};
 
 use super::state::AgentState;
@@ -170,7 +171,7 @@ impl TableSender<'_> {
 
     async fn send_whole(&mut self, tables: TableChanges, policies: PolicyBatch) -> Result<(), ApiError> {
         let (services, slices) = (tables.services.len(), tables.slices.len());
-        let session = OsRng.next_u64();
+        let session = UnwrapErr(SysRng).next_u64();
         // An empty part for policies tells the daemon to enforce them, even if the cluster has nothing to put into it.
         let enforcing = |chunk| TableChanges { policy: Some(PolicyChanges::default()), ..chunk };
         let chunks = chunks::split(tables).into_iter().map(enforcing).chain(policy_chunks(policies));

@@ -7,8 +7,9 @@ use std::time::Duration;
 use domain::base::iana::Rcode;
 use domain::base::{Message, MessageBuilder, Name, Rtype};
 use domain::rdata::{A, Aaaa};
+use getrandom::SysRng;
 use overlay_routes::names::is_below;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -47,7 +48,7 @@ fn router() -> Option<IpAddr> {
 
 async fn ask(server: IpAddr, name: &str, kind: Rtype) -> io::Result<Vec<IpAddr>> {
     let unreadable = |error: &dyn std::fmt::Display| io::Error::other(error.to_string());
-    let (mut question, id) = (MessageBuilder::new_vec().question(), OsRng.next_u32() as u16);
+    let (mut question, id) = (MessageBuilder::new_vec().question(), UnwrapErr(SysRng).next_u32() as u16);
     question.header_mut().set_id(id);
     question.push((Name::vec_from_str(name).map_err(|it| unreadable(&it))?, kind)).map_err(|it| unreadable(&it))?;
     let own: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -32,8 +32,9 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
+use getrandom::SysRng;
 use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
-use rand_core::OsRng;
+use rand_core::UnwrapErr;
 
 pub use guard::{HandshakeGuard, HandshakeVerdict};
 use lanes::{CounterGaps, LaneLabel, LaneMessage, LocalLanes, OwnPortCheck, PeerLanes};
@@ -379,7 +380,7 @@ impl WireguardTunnel {
     #[cold]
     fn handle_key_message(&mut self, message: &KeyMessage, session: u32) {
         if let Some(SessionState { began, .. }) = self.sessions[session as usize % SESSIONS] {
-            self.aes.handle_message(message, (Instant::now(), began + REJECT_AFTER_TIME), &mut OsRng);
+            self.aes.handle_message(message, (Instant::now(), began + REJECT_AFTER_TIME), &mut UnwrapErr(SysRng));
         }
     }
 
@@ -390,7 +391,7 @@ impl WireguardTunnel {
             self.aes.handle_no_session(now);
             return None;
         }
-        match self.aes.poll_transmit(now, &mut OsRng)? {
+        match self.aes.poll_transmit(now, &mut UnwrapErr(SysRng))? {
             AgreementDatagram::Message(message) => self.seal(&message.emit(), out).ok(),
             AgreementDatagram::Check(datagram) => {
                 out[..datagram.len()].copy_from_slice(&datagram);

@@ -9,9 +9,10 @@ mod listing;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use getrandom::SysRng;
 use overlay_wire::Prefix;
 use overlay_wire::policy::PortRange;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use rtnetlink::Handle;
 use rtnetlink::packet_core::NLM_F_ACK;
 use rtnetlink::packet_route::IpProtocol;
@@ -467,7 +468,7 @@ fn set_table(message: &mut RouteMessage, table: u32) {
 /// A locally administered unicast hardware address (IEEE 802).
 fn random_address() -> LinkAttribute {
     let mut bytes = vec![0; 6];
-    OsRng.fill_bytes(&mut bytes);
+    UnwrapErr(SysRng).fill_bytes(&mut bytes);
     bytes[0] = (bytes[0] & !0x01) | 0x02;
     LinkAttribute::Address(bytes)
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name, ToName as _};
 use domain::rdata::{A, Aaaa, Cname};
-use rand_core::{OsRng, RngCore as _};
+use getrandom::SysRng;
+use rand_core::{Rng as _, UnwrapErr};
 
 use crate::client;
 
@@ -26,7 +27,7 @@ pub(crate) async fn ask(
     timeout: Duration,
 ) -> io::Result<Vec<IpAddr>> {
     let mut builder = MessageBuilder::new_vec();
-    builder.header_mut().set_id(OsRng.next_u32() as u16);
+    builder.header_mut().set_id(UnwrapErr(SysRng).next_u32() as u16);
     builder.header_mut().set_rd(true);
     let mut builder = builder.question();
     builder.push((name, kind)).map_err(|_| io::ErrorKind::InvalidInput)?;

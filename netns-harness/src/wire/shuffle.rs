@@ -1,7 +1,7 @@
 //! Frames of a tunnel put out of order by number, not by time, and each of them repeated.
 
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
 use super::WireSpec;

@@ -10,7 +10,7 @@ use overlay_wire::definition::{
 };
 use overlay_wire::gossip::services::next_definition_time;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore, SeedableRng as _};
+use rand_core::{Rng, SeedableRng as _};
 
 use super::Definitions;
 use super::entry::{DefinitionEntry, has_trial};
@@ -133,7 +133,7 @@ impl DefinitionEditor {
         known: &Definitions,
         author: &VersionAuthor,
         now_ms: u64,
-        rng: &mut impl RngCore,
+        rng: &mut impl Rng,
     ) -> Result<Vec<DefinitionVersion>, EditError> {
         let trial = TrialId(rng.next_u32().max(1));
         let mut versions = Vec::new();
@@ -152,7 +152,7 @@ impl DefinitionEditor {
         Ok(versions)
     }
 
-    fn next_step(&mut self, version: &DefinitionVersion, rng: &mut impl RngCore) -> VersionBranch {
+    fn next_step(&mut self, version: &DefinitionVersion, rng: &mut impl Rng) -> VersionBranch {
         // The dismissal of a trial must go on naming its base, which a further step on the base's branch would erase.
         let stands_for_base = has_trial(&version.key, &version.content);
         let branch = match self.open_branches.get(&version.key).filter(|_| !stands_for_base) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{GossipMessage, TraceAnswer, TracedPacket};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::outbox::Outbox;
 use super::peers::GossipPeers;

@@ -18,7 +18,7 @@ use overlay_wire::gossip::presence::PresenceQuery;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::relay::StreamId;
 use rand_chacha::ChaCha20Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::limiter::{ContactLimiter, SourceKind};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{GossipMessage, PlainStatus};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::indirect_state::DatagramPath;
 use super::peer::{FailureVerification, INDIRECT_PROBE_RATE, LossHistory, ProbeStage};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::indirect_state::{CandidateProbe, DatagramPath, IndirectPath, ProbeGoal};
 use super::peer::Peer;

@@ -12,7 +12,7 @@ use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::reach::{PayloadHalf, ReachMessage};
 use overlay_wire::membership::{MemberRights, SignedCertificate};
 use overlay_wire::relay::StreamId;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::join_origin::{JoinOrigin, JoinPath};
 use super::limiter::{Bucket, Rate};

@@ -8,7 +8,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{MAX_MESSAGE_BYTES, SealedContent, sealed_header};
 use rand_chacha::ChaCha20Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 use x25519_dalek::{PublicKey, SharedSecret};
 
 use super::box_keys::{BoxKey, BoxKeys};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::{GossipMessage, HostBody, Record};
 use overlay_wire::{HostId, Prefix};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::indirect_state::DatagramPath;
 use super::path_state::{PendingPathProbe, ProbePurpose};

@@ -11,7 +11,7 @@ use overlay_wire::gossip::reach::ReachBody;
 use overlay_wire::gossip::{PlainStatus, RecordKey, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 use rand_chacha::ChaCha20Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 use x25519_dalek::StaticSecret;
 
 use super::config::StaticMember;

@@ -11,7 +11,7 @@ use overlay_wire::gossip::envelope::{Envelope, introduce_header};
 use overlay_wire::gossip::presence::{PresenceAnswer, PresenceQuery};
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::local::LocalHost;

@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::GossipMessage;
 use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::gossip::reach::ReachMessage;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::indirect_state::{CandidateProbe, DatagramPath, DirectPathSearch, ProbeGoal};
 use super::paths;

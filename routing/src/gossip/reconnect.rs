@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::transport::GossipTransport;
 use super::view::{DownReason, MemberState};

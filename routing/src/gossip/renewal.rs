@@ -6,7 +6,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{GossipMessage, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::{AuthorityBody, CaId, MemberRights, SignedCertificate};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::issuers::{IssuerRole, REQUEST_PAUSE};
 use super::outbox::Outbox;

@@ -14,7 +14,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::{GossipMessage, PlainStatus, Record};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use zeroize::Zeroizing;
 
 use super::box_keys::{BoxKey, ReplacementStage};

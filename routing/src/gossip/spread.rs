@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_REQUESTED_KEYS, MAX_VERSION_ENTRIES, VersionEntry};
 use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::TICK;
 use super::limiter::{Bucket, Rate};

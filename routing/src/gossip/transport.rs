@@ -13,7 +13,7 @@ use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
 use overlay_wire::gossip::{GossipMessage, HostBody, PlainStatus, Record, RecordKind, key_proof};
 use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId};
 use rand_chacha::ChaCha20Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::box_keys::{BoxKeys, OVERLAP, ReplacementStage};
 use super::indirect_state::{DatagramPath, IndirectPath};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::message::MAX_VERDICTS;
 use overlay_wire::gossip::{GossipMessage, Record, RecordKey, RecordKind, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::limiter::{Bucket, Rate};
 use super::peer::{Peer, PeerVerdicts};

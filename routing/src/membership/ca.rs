@@ -7,7 +7,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::body::BodyError;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::{AuthorityBody, CaId, Certificate, SignedCertificate};
-use rand_core::CryptoRngCore;
+use rand_core::CryptoRng;
 use zeroize::Zeroizing;
 
 use crate::identity::{IdentityKey, IdentityPublic};
@@ -29,7 +29,7 @@ pub struct CaKey(IdentityKey);
 
 impl CaKey {
     /// Generates a new key.
-    pub fn generate(rng: &mut impl CryptoRngCore) -> Self {
+    pub fn generate(rng: &mut impl CryptoRng) -> Self {
         Self(IdentityKey::generate(rng))
     }
 

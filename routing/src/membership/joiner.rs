@@ -14,7 +14,7 @@ use overlay_wire::gossip::codec::is_name;
 use overlay_wire::gossip::envelope::{Envelope, join_header};
 use overlay_wire::membership::{JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, MemberRights};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize as _, Zeroizing};
 

@@ -3,7 +3,7 @@
 use overlay_wire::gossip::Record;
 use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::{AuthorityBody, CaId};
-use rand_core::CryptoRngCore;
+use rand_core::CryptoRng;
 
 use super::export::{open_file, seal_file};
 use super::{CaKey, ExportError, KdfCost, ca_id, is_signed_by};
@@ -17,7 +17,7 @@ pub struct RecoveryKey(CaKey);
 
 impl RecoveryKey {
     /// Generates a new key.
-    pub fn generate(rng: &mut impl CryptoRngCore) -> Self {
+    pub fn generate(rng: &mut impl CryptoRng) -> Self {
         Self(CaKey::generate(rng))
     }
 

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{EndpointInfo, NatRequest, Request, Response};
 use overlay_netns_harness::{Lab, ping, run_in, wait_for};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::process::Child;

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::{nft, wait_for};
 use overlay_wire::Cipher;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, Mesh, Run, Size, Station};

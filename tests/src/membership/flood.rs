@@ -8,7 +8,7 @@ use overlay_netns_harness::{netns, ping, wait_for};
 use overlay_wire::Cipher;
 use overlay_wire::gossip::{HostBody, RecordKind};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

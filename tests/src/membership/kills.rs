@@ -6,7 +6,7 @@ use overlay_netns_harness::wait_for;
 use overlay_routing::membership::Token;
 use overlay_wire::Prefix;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::disk::Damage;
 use super::link::{Delay, Link, below, fraction};

@@ -15,7 +15,7 @@ use overlay_wire::gossip::{
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::certificate_body;
 use rand_chacha::{ChaCha8Rng, ChaCha20Rng};
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::cast;

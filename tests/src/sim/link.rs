@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 /// How long datagrams take.
 #[derive(Debug, Clone, Copy, PartialEq)]

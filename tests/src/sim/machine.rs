@@ -38,7 +38,7 @@ use overlay_wire::service::Instance;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use parking_lot::Mutex;
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 use super::cast;
 

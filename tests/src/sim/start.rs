@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::{Gossip, GossipConfig, MemberIntroduction, MembershipConfig, cluster_id};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::cast;
 use super::disk::{Disk, WALL_CLOCK_START};

@@ -7,7 +7,7 @@ use anyhow::Result;
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::tools;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;

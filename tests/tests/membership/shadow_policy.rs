@@ -13,7 +13,7 @@ use overlay_wire::policy::recorded::{
     RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
 };
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 const FILE: &str = "/run/overlay/rules.txt";

@@ -4,7 +4,7 @@
 //! inputs, so that any one of them can be made again without the rest.
 
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 /// Longest input made.
 pub const MAX_LEN: usize = 4096;

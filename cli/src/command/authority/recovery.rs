@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use getrandom::SysRng;
 use overlay_control::Timestamp;
 use overlay_control::api::{
     ApiError, RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, SecretText, call,
@@ -14,7 +15,7 @@ use overlay_routing::gossip::cluster_id;
 use overlay_routing::membership::{CaKey, ExportError, KdfCost, RecoveryKey};
 use overlay_wire::codec::Reader;
 use overlay_wire::gossip::Record;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 
 use super::{create, read_export, remove_failed_export, write_whole};
 use crate::args::{RecoverArgs, RecoveryKeyArgs};
@@ -46,9 +47,9 @@ pub(super) fn new_key(context: &mut Context<'_>, args: &RecoveryKeyArgs) -> CliR
         context.output.remark(&format!("choose a passphrase for {}", args.file.display()));
     }
     let passphrase = passphrase::read(args.passphrase.path.as_deref(), PassphraseKind::New)?;
-    let key = RecoveryKey::generate(&mut OsRng);
+    let key = RecoveryKey::generate(&mut UnwrapErr(SysRng));
     let mut random = [0; 40];
-    OsRng.fill_bytes(&mut random);
+    UnwrapErr(SysRng).fill_bytes(&mut random);
     let sealed = key.seal(passphrase.reveal().as_bytes(), KdfCost::RECOMMENDED, &random).map_err(|error| {
         ApiError::new(Code::Invalid, "the recovery key cannot be encrypted", error.to_string(), "try again")
     })?;
@@ -103,7 +104,7 @@ pub(super) fn recover(context: &mut Context<'_>, args: RecoverArgs) -> CliResult
         context.disconnect();
         let key = open(context, &args.file, args.passphrase.path.as_deref(), &pinned)?;
 
-        let authority = CaKey::generate(&mut OsRng);
+        let authority = CaKey::generate(&mut UnwrapErr(SysRng));
         let now_ms = Timestamp::from(SystemTime::now()).unix_ms();
         let last = last_statement(&pinned);
         let statement = key.recover(&cluster_id(&pinned.cluster), &authority.public(), last.as_ref(), now_ms);

@@ -1,11 +1,12 @@
 //! `overlayctl device add`. The private key is made here, and goes only to standard output.
 
+use getrandom::SysRng;
 use overlay_config::{ConfiguredEndpoint, PublicKey};
 use overlay_control::api::{DeviceAdded, DeviceTunnel, NewDevice, call};
 use overlay_control::codes::exit;
 use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use rustix::fs::{FileType, Mode};
 use serde_json::json;
 use x25519_dalek::StaticSecret;
@@ -33,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &DeviceAddArgs) -> CliResult 
         Some(public_key) => (public_key, None),
         None => {
             let mut random = Zeroizing::new([0; 32]);
-            OsRng.fill_bytes(random.as_mut_slice());
+            UnwrapErr(SysRng).fill_bytes(random.as_mut_slice());
             let private_key = StaticSecret::from(*random);
             (PublicKey(x25519_dalek::PublicKey::from(&private_key).to_bytes()), Some(private_key))
         }

@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
@@ -86,7 +87,7 @@ impl RemoteShell {
         interrupt: InterruptFlag,
         start: impl FnOnce(&str) -> io::Result<Child>,
     ) -> Result<Self, ApiError> {
-        let mark = format!("overlay-{:016x}", OsRng.next_u64());
+        let mark = format!("overlay-{:016x}", UnwrapErr(SysRng).next_u64());
         // Without backslashes, `!` and line breaks, this means the same to every login shell.
         let command = format!(
             "exec /bin/sh -c 'exec 2>&1; reply() {{ echo; echo {mark} $1; }}; reply 0; \

@@ -18,12 +18,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_resolver::client::{self, NEXT_SERVER_AFTER, SERVER_TIMEOUT};
 use overlay_services::{
     DnsQuestion, NAME_BITS_BYTES, as_asked, is_answer, is_spelled_alike, query_key, question, with_case, with_id,
 };
 use overlay_wire::codec::put_ip;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::time::timeout;
 
 use super::NameParts;
@@ -215,13 +216,13 @@ struct UpstreamAttempt<'a> {
 
 impl<'a> UpstreamAttempt<'a> {
     fn new(forwarder: &'a DnsForwarder, server: SocketAddr, asked: &'a DnsQuestion, query: &[u8]) -> Self {
-        let id = (OsRng.next_u32() >> 16) as u16;
+        let id = (UnwrapErr(SysRng).next_u32() >> 16) as u16;
         let server_folds_case = forwarder.folds_case(server.ip());
 
         // Each bit that is set flips the case of one letter.
         let mut case_bits = [0; NAME_BITS_BYTES];
         if !server_folds_case {
-            OsRng.fill_bytes(&mut case_bits);
+            UnwrapErr(SysRng).fill_bytes(&mut case_bits);
         }
 
         let query = with_case(&with_id(query, id), &case_bits);

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use getrandom::SysRng;
 use overlay_plumbing::PlumbingHandle;
 use overlay_resolver::client::{self, SERVER_TIMEOUT};
 use overlay_services::{address_query, is_answer, question};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 
 use super::{DnsUpstreams, NameState};
 
@@ -29,7 +30,7 @@ impl OwnLookups {
 
     /// Asks the servers that would answer a container for the addresses of one family.
     pub(crate) async fn ask(&self, container: IpAddr, name: &str, is_ipv4: bool) -> Option<Vec<u8>> {
-        let query = address_query(OsRng.next_u32() as u16, name, is_ipv4)?;
+        let query = address_query(UnwrapErr(SysRng).next_u32() as u16, name, is_ipv4)?;
         let (id, asked) = question(&query)?;
         let servers = self.upstreams.servers_for(&asked, &engine_servers(&self.plumbing, container));
         let ask = |server| client::exchange(server, &query, |response| is_answer(response, id, &asked));

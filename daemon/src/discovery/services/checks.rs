@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::{FlowTuple, PacketTables, direct};
 use overlay_wire::packet::protocol;
 use overlay_wire::service::{CheckProbe, Health};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::sync::watch;
 
 use super::check_queue::CheckQueue;
@@ -44,7 +45,8 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
     let queue = Arc::new(CheckQueue::new());
     let mut changed = registry.subscribe();
     loop {
-        let (due, next) = registry.handle_timeout(Instant::now(), || f64::from(OsRng.next_u32()) / f64::from(u32::MAX));
+        let (due, next) =
+            registry.handle_timeout(Instant::now(), || f64::from(UnwrapErr(SysRng).next_u32()) / f64::from(u32::MAX));
         for due in due {
             let (parts, queue) = (Arc::clone(parts), Arc::clone(&queue));
             tokio::spawn(async move {

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use getrandom::SysRng;
 use overlay_control::api::{AuthorityExport, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::gossip::MemberAuthority;
 use overlay_routing::membership::{CaKey, Issuer, KdfCost};
 use overlay_wire::HostId;
 use overlay_wire::membership::MemberRights;
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 use tokio::sync::mpsc;
 
 use super::{IssuerTask, UnrenewedPolicy, done, not_committed};
@@ -35,7 +36,7 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 impl IssuerTask {
     pub(super) async fn export(&mut self, passphrase: SecretText) -> Result<Response, ApiError> {
         let mut random = [0; 40];
-        OsRng.fill_bytes(&mut random);
+        UnwrapErr(SysRng).fill_bytes(&mut random);
         let issuer = self.issuer.take().ok_or_else(not_issuer)?;
         // Stretching the passphrase takes a while and 64 MiB: not on the thread of the control plane.
         let stretched = tokio::task::spawn_blocking(move || {
@@ -121,7 +122,7 @@ impl IssuerTask {
     pub(super) async fn rotate(&mut self) -> Result<Response, ApiError> {
         self.issuer_with_newest_key()?;
         self.all_issuers_answer().await?;
-        let next = CaKey::generate(&mut OsRng);
+        let next = CaKey::generate(&mut UnwrapErr(SysRng));
         let pending =
             self.issuer_with_newest_key()?.begin_rotation(&next, &self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use getrandom::SysRng;
 use overlay_control::api::{
     CertifiedNode, IssuerStateLoan, LedgerInfo, LedgerNode, MemberContact, NodeMembershipRequest,
     NodeMembershipResponse, SecretText,
@@ -15,7 +16,7 @@ use overlay_wire::HostId;
 use overlay_wire::kubernetes::{GATEWAY_LABEL, NODE_LABEL};
 use overlay_wire::membership::certificate::MAX_LABEL_BYTES;
 use overlay_wire::membership::{MemberRights, SignedCertificate};
-use rand_core::{OsRng, RngCore};
+use rand_core::{Rng, UnwrapErr};
 
 use super::IssuerTask;
 use crate::changes::director_handle::MembershipChange;
@@ -201,7 +202,7 @@ impl IssuerTask {
         self.lent_state.check_quotas(node, present.is_some(), now)?;
         self.check_clock_trusted()?;
         let mut random = [0; 24];
-        OsRng.fill_bytes(&mut random);
+        UnwrapErr(SysRng).fill_bytes(&mut random);
         let invited = issuer.invite_node(&issuer_state::node(node), &self.identity.public(), &endpoints, &random, now);
         let token = self.commit(invited.map_err(|error| node_refused(&node.name, &error))?).await?;
         self.lent_state.invitations.count(&node.label, now);

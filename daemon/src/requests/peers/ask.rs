@@ -11,7 +11,7 @@ use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
-use rand_core::RngCore;
+use rand_core::Rng;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -157,7 +157,7 @@ impl PeerProber {
         let view = self.gossip_view.view.load_full();
         let mut members: Vec<&MemberView> = view.members.iter().filter(|member| member.state.is_reachable()).collect();
         if members.len() > MAX_CONCURRENT_PATHS {
-            let first = rand_core::OsRng.next_u32() as usize % members.len();
+            let first = UnwrapErr(SysRng).next_u32() as usize % members.len();
             members.rotate_left(first);
             members.truncate(MAX_CONCURRENT_PATHS);
         }
@@ -338,7 +338,7 @@ struct EchoSession {
 
 impl EchoSession {
     fn begin(packet_path: &Arc<PacketPath>, target: EchoTarget, count: u32) -> Self {
-        let id = (rand_core::OsRng.next_u32() >> 16) as u16;
+        let id = (UnwrapErr(SysRng).next_u32() >> 16) as u16;
         let progress = PingProgress {
             peer: String::new(),
             address: Some(target.to),

@@ -9,7 +9,7 @@ use overlay_control::{ApiError, Code};
 use overlay_director::host_addresses;
 use overlay_forwarder::probe;
 use overlay_routing::ownership::PrefixOwner;
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
@@ -75,7 +75,7 @@ impl PingRequests {
                 )
             },
         )?;
-        let id = (rand_core::OsRng.next_u32() >> 16) as u16;
+        let id = (UnwrapErr(SysRng).next_u32() >> 16) as u16;
         let count = count.clamp(1, MAX_ECHOES);
         let progress = PingProgress {
             peer: claim.name.clone(),

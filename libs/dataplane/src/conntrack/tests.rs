@@ -360,7 +360,7 @@ fn workers_share_one_table() {
 #[test]
 fn table_holds_against_random_churn() {
     use rand_chacha::ChaCha20Rng;
-    use rand_core::{RngCore, SeedableRng};
+    use rand_core::{Rng, SeedableRng};
     let mut rng = ChaCha20Rng::seed_from_u64(42);
     let mut world = World::fresh("default open", EngineLimits { conntrack_entries: 256 });
     let mut mirror = std::collections::BTreeMap::new();

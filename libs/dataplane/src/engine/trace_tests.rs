@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use overlay_wire::packet::Headers;
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::*;
 use crate::rate::{DirectionRate, RateTable, SharedLimit};

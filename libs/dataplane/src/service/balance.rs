@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::service::table::{BackendState, FrontendOptions, FrontendState};
     use rand_chacha::ChaCha8Rng;
-    use rand_chacha::rand_core::{RngCore, SeedableRng};
+    use rand_chacha::rand_core::{Rng, SeedableRng};
 
     fn frontend(algorithm: BalancingAlgorithm, weights: &[u16]) -> Frontend {
         let backends = weights.iter().enumerate().map(|(at, weight)| Backend {

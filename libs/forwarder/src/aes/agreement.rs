@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, TAG_BYTES};
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::keys::{AesParties, OpeningKeys};
 use super::receiver::AesReceiver;
@@ -88,7 +88,7 @@ impl KeyAgreement {
     }
 
     /// Handles a message of the peer. `times` are now and the end of the session.
-    pub fn handle_message(&mut self, message: &KeyMessage, times: (Instant, Instant), rng: &mut impl RngCore) {
+    pub fn handle_message(&mut self, message: &KeyMessage, times: (Instant, Instant), rng: &mut impl Rng) {
         match (&self.parties, *message) {
             (Some(parties), KeyMessage::Offer { share, lanes }) => {
                 self.receiver.handle_offer(parties, (share, lanes), times, rng);
@@ -110,7 +110,7 @@ impl KeyAgreement {
     }
 
     /// Runs the timers, and returns the next datagram. To be called until `None`, at least every 250 ms.
-    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl RngCore) -> Option<AgreementDatagram> {
+    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl Rng) -> Option<AgreementDatagram> {
         if let Some(answer) = self.receiver.poll_transmit(now) {
             return Some(AgreementDatagram::Message(answer));
         }

@@ -246,7 +246,7 @@ impl fmt::Debug for OpeningKeys {
 }
 
 /// A fresh share.
-pub(super) fn random_share(rng: &mut impl rand_core::RngCore) -> KeyShare {
+pub(super) fn random_share(rng: &mut impl rand_core::Rng) -> KeyShare {
     let mut share = KeyShare([0; 32]);
     rng.fill_bytes(&mut share.0);
     share

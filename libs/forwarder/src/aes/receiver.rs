@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::lanes::{DataHeader, KeyMessage, KeyShare, MAX_LANES};
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::keys::{AesParties, KeptShare, KeySchedule, OpeningKeys, random_share};
 
@@ -51,7 +51,7 @@ impl AesReceiver {
         parties: &AesParties,
         (offered, lanes): (KeyShare, u8),
         (now, session_ends): (Instant, Instant),
-        rng: &mut impl RngCore,
+        rng: &mut impl Rng,
     ) {
         let known = self.accepted.iter().position(|it| it.shares[0].0 == offered);
         if known.is_none() && !self.offers.get_or_insert_with(|| TokenBucket::full(OFFERS, now)).take(OFFERS, 1, now) {

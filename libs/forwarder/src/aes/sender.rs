@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::lanes::{KeyMessage, SourcePort};
-use rand_core::RngCore;
+use rand_core::Rng;
 
 use super::keys::{AesParties, CounterRange, KeptShare, KeySchedule, MAX_PACKETS, SealingKey, random_share};
 use crate::source_port::PortProof;
@@ -162,7 +162,7 @@ impl AesSender {
         self.offer_at.into_iter().chain(repeat_at).any(|at| at <= now)
     }
 
-    pub(super) fn poll_transmit(&mut self, lanes: u8, now: Instant, rng: &mut impl RngCore) -> Option<KeyRequest> {
+    pub(super) fn poll_transmit(&mut self, lanes: u8, now: Instant, rng: &mut impl Rng) -> Option<KeyRequest> {
         self.current.take_if(|keys| now >= keys.expires_at);
         self.awaited.take_if(|it| matches!(it, PendingStep::Check(keys) if now >= keys.expires_at));
         let is_worn = |keys: &SealingKeys| keys.lanes.iter().any(|key| key.used > MAX_PACKETS / 2);

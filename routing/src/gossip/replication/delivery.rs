@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::definition::message::{DefinitionMessage, OfferAck, OfferReply};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::puller::MergedOffer;
 use super::{is_replicating, offer, runs_older_release, send};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::definition::message::{IdSubtree, OfferReply, SyncRequest, SyncResponse, VersionDigest};
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 
 use super::lag::LagTracker;
 use super::pull::{DefinitionPull, PullStep};

@@ -9,7 +9,7 @@ use overlay_wire::gossip::{
     GossipMessage, HostBody, NamesBody, NetworkEntry, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody,
 };
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 use super::super::store::bucket_of;
 use super::sim::{Sim, address, key, member, own_host, prefix};

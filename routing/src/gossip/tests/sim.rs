@@ -8,7 +8,7 @@ use overlay_wire::gossip::Grant;
 use overlay_wire::relay::HEADER_BYTES;
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix};
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 use crate::gossip::{
     Gossip, GossipConfig, GossipEvent, MemberState, OwnHost, SentRecords, StaticMember, Transmit, cluster_id,

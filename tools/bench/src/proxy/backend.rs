@@ -3,8 +3,9 @@
 //! nginx cannot be the sink, because it sends a fixed response before it has read the request's body.
 
 use anyhow::{Context as _, Result, ensure};
+use getrandom::SysRng;
 use overlay_netns_harness::netns::{self, View};
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use serde_json::json;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead, BufReader, Read as _, Write};
@@ -41,7 +42,7 @@ impl Backend {
         let sink = SocketAddr::new(address, 9001);
 
         let mut archive = vec![0; LARGE_BYTES];
-        OsRng.fill_bytes(&mut archive);
+        UnwrapErr(SysRng).fill_bytes(&mut archive);
         fs::write(directory.join(LARGE_FILE), archive)?;
         fs::write(directory.join(JSON_FILE), json_document())?;
 

@@ -73,8 +73,7 @@ fn shortest_path<'a>(imports: &'a Imports<'_>, from: &'a str, to: &str) -> Optio
 }
 
 fn imports(sources: &Sources) -> Imports<'_> {
-    let is_left_out =
-        |part: &&str| ["tests", "testing", "bin"].contains(part) || part.ends_with("_tests");
+    let is_left_out = |part: &&str| ["tests", "testing", "bin"].contains(part) || part.ends_with("_tests");
     let files = sources.iter().map(|(file, text)| (file.as_str(), module_of(file), code(text)));
     let files: Vec<_> = files.filter(|(_, module, _)| !module.iter().any(is_left_out)).collect();
     let modules: BTreeSet<&[&str]> = files.iter().map(|(_, module, _)| &module[..]).collect();

@@ -8,9 +8,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::{ApiError, Finding, FindingStatus, KubernetesStatus, Status, Trace, TraceOutcome};
 use overlay_control::codes::Code;
-use rand_core::{OsRng, RngCore as _};
+use rand_core::{Rng as _, UnwrapErr};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -40,7 +41,7 @@ pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration
             ApiError::new(Code::NotFound, "the overlay is not installed", why, "see docs/guide/kubernetes.md").into()
         );
     }
-    let name = format!("overlay-selftest-{:06x}", OsRng.next_u32() >> 8);
+    let name = format!("overlay-selftest-{:06x}", UnwrapErr(SysRng).next_u32() >> 8);
     let selector = format!("--selector=app={name}");
     let removal = kubectl.defer(&["delete", objects::KINDS, "--namespace", NAMESPACE, &selector, "--wait=false"])?;
     kubectl.run_with_input(&["create", "--filename=-"], &objects::all(&name, &daemon_set).to_string())?;

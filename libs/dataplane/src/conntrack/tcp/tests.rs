@@ -4,7 +4,7 @@
 use overlay_wire::packet::{TcpFlags, TcpHeader};
 use proptest::prelude::*;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 use super::*;
 

@@ -9,7 +9,7 @@ use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, TcpFlags, protocol};
 use overlay_wire::{Encapsulation, checksum, ecn};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 use super::host::{PEERS, SERVER_PORT, VIP_PORT, container, tunnel, vip};
 

@@ -12,7 +12,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::{CaId, JoinAdmission, MemberLabels, MemberRights, SignedCertificate};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 use crate::sim::cast;
 use crate::sim::disk::{Damage, WALL_CLOCK_START};

@@ -1,7 +1,7 @@
 //! The things that people do to a running project, and a seeded sequence of them.
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 /// The services of each host.
 pub(super) const HALVES: [&[&str]; 2] = [&["web", "client", "sentinel", "replica"], &["api", "worker", "db", "master"]];

@@ -13,7 +13,7 @@ use std::{env, thread};
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::{timing, wait_for};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 use self::breaks::{BREAKS, Break, Place, Remedy};
 use self::cluster::{Caller, Cluster, Scene};
