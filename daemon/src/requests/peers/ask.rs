@@ -11,7 +11,8 @@ use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
-use rand_core::Rng;
+use getrandom::SysRng;
+use rand_core::{Rng as _, UnwrapErr};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};

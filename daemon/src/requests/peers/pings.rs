@@ -9,7 +9,8 @@ use overlay_control::{ApiError, Code};
 use overlay_director::host_addresses;
 use overlay_forwarder::probe;
 use overlay_routing::ownership::PrefixOwner;
-use rand_core::Rng;
+use getrandom::SysRng;
+use rand_core::{Rng as _, UnwrapErr};
 
 use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
