@@ -68,7 +68,7 @@ impl EthernetInterface {
             }
         }
         let flags = link.header.flags;
-        let uses_arp = link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+        let uses_arp = link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::NoArp);
         let is_running = flags.contains(LinkFlags::Up | LinkFlags::LowerUp);
         uses_arp.then_some(Self { index, name: name?, mac: mac?, is_running })
     }

@@ -39,8 +39,8 @@ pub(crate) fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
 }
 
 fn exchange(request: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<NetlinkMessage<Vec<u8>>>> {
-    let mut body = vec![0; request.buffer_len()];
-    request.emit(&mut body);
+    let mut body = Vec::new();
+    request.emit(&mut body).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     NetlinkClient::open(libc::NETLINK_ROUTE)?.ask(&NetlinkRequest::new(request.message_type(), flags, &body))
 }
 

@@ -45,7 +45,7 @@ impl TcFilter {
     /// # Errors
     /// When the kernel lacks `clsact` or `cls_bpf`, or refuses.
     pub(crate) fn attach(self, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
-        let queue = RouteNetlinkMessage::NewQueueDiscipline(queue(self.device));
+        let queue = RouteNetlinkMessage::NewQdisc(queue(self.device));
         match netlink::ask(queue, NLM_F_CREATE | NLM_F_EXCL) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             // The older queue `ingress` has the same place, and would run an egress filter on ingress.
@@ -61,7 +61,7 @@ impl TcFilter {
         ];
         let mut filter = self.message();
         filter.attributes.push(TcAttribute::Options(options.into_iter().map(TcOption::Bpf).collect()));
-        netlink::ask(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_CREATE | NLM_F_REPLACE).map(drop)
+        netlink::ask(RouteNetlinkMessage::NewFilter(filter), NLM_F_CREATE | NLM_F_REPLACE).map(drop)
     }
 
     /// Removes the filter, and the device's `clsact` queue if no other is left in it.
@@ -69,11 +69,11 @@ impl TcFilter {
     /// # Errors
     /// When the kernel refuses.
     pub(crate) fn detach(self) -> io::Result<()> {
-        netlink::ask(RouteNetlinkMessage::DelTrafficFilter(self.message()), 0)?;
+        netlink::ask(RouteNetlinkMessage::DelFilter(self.message()), 0)?;
         let is_empty =
             filters(self.device, TcHook::Ingress)?.is_empty() && filters(self.device, TcHook::Egress)?.is_empty();
         if is_empty && devices_with_queue()?.contains(&(self.device, true)) {
-            netlink::ask(RouteNetlinkMessage::DelQueueDiscipline(queue(self.device)), 0)?;
+            netlink::ask(RouteNetlinkMessage::DelQdisc(queue(self.device)), 0)?;
         }
         Ok(())
     }
@@ -92,7 +92,7 @@ impl TcFilter {
 /// # Errors
 /// When the kernel refuses.
 pub(crate) fn filters(device: u32, hook: TcHook) -> io::Result<Vec<(TcFilter, Option<String>)>> {
-    let answers = netlink::dump(RouteNetlinkMessage::GetTrafficFilter(at_hook(device, hook)))?;
+    let answers = netlink::dump(RouteNetlinkMessage::GetFilter(at_hook(device, hook)))?;
     let read = |answer: &Vec<u8>| {
         let filter = TcFilter { device, hook, priority: (word(answer, 16)? >> 16) as u16, handle: word(answer, 8)? };
         let attributes = answer.get(HEADER..)?;
@@ -108,7 +108,7 @@ pub(crate) fn filters(device: u32, hook: TcHook) -> io::Result<Vec<(TcFilter, Op
 /// # Errors
 /// When the kernel refuses.
 pub(crate) fn devices_with_queue() -> io::Result<Vec<(u32, bool)>> {
-    let answers = netlink::dump(RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()))?;
+    let answers = netlink::dump(RouteNetlinkMessage::GetQdisc(TcMessage::default()))?;
     let read = |answer: &Vec<u8>| {
         (word(answer, 12)? == u32::from(TcHandle::CLSACT)).then_some(())?;
         Some((word(answer, 4)?, text(answer.get(HEADER..)?, KIND)? == QUEUE))
@@ -119,7 +119,7 @@ pub(crate) fn devices_with_queue() -> io::Result<Vec<(u32, bool)>> {
 fn queue(device: u32) -> TcMessage {
     let mut queue = TcMessage::with_index(device as i32);
     queue.header.parent = TcHandle::CLSACT;
-    queue.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
+    queue.header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
     queue.attributes = vec![TcAttribute::Kind(QUEUE.to_owned())];
     queue
 }
@@ -127,7 +127,7 @@ fn queue(device: u32) -> TcMessage {
 fn at_hook(device: u32, hook: TcHook) -> TcMessage {
     let mut message = TcMessage::with_index(device as i32);
     let minor = if hook == TcHook::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-    message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
+    message.header.parent = TcHandle::new(TcHandle::CLSACT.major, minor);
     message
 }
 

@@ -7,7 +7,7 @@ use netlink_sys::{Socket, SocketAddr};
 
 use crate::message::{NetlinkMessage, NetlinkRequest, attribute, messages, number, text};
 
-/// The kernel fills the datagrams of a dump up to this size, if the reader has a large enough buffer.
+/// Room for a datagram of notifications. The kernel cuts off a longer one.
 const DATAGRAM_BYTES: usize = 32 << 10;
 /// The attribute of an error that holds its message.
 const NLMSGERR_ATTR_MSG: u16 = 1;
@@ -23,7 +23,7 @@ impl NetlinkClient {
     /// # Errors
     /// When the kernel lacks the protocol, or refuses.
     pub fn open(protocol: i32) -> io::Result<Self> {
-        let socket = Socket::new(protocol as isize)?;
+        let socket = Socket::new(protocol)?;
         socket.connect(&SocketAddr::new(0, 0))?;
         Ok(Self(socket))
     }
@@ -38,7 +38,7 @@ impl NetlinkClient {
     /// Has the kernel apply the filters in the request for a dump. Before Linux 4.20 it sends everything.
     #[must_use]
     pub fn with_filters(self) -> Self {
-        let _ = self.0.set_netlink_get_strict_chk(true);
+        let _ = self.0.set_netlink_strict_chk(true);
         self
     }
 
@@ -55,10 +55,14 @@ impl NetlinkClient {
     /// # Errors
     /// `ENOBUFS` when some were lost.
     pub fn notifications(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES);
+        let mut datagram = vec![0; DATAGRAM_BYTES];
         match self.0.recv(&mut datagram, libc::MSG_DONTWAIT) {
+            Ok(length) => {
+                datagram.truncate(length);
+                Ok(Some(datagram))
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            received => received.map(|_| Some(datagram)),
+            Err(error) => Err(error),
         }
     }
 
@@ -104,10 +108,7 @@ impl NetlinkClient {
     }
 
     fn receive(&self) -> io::Result<Vec<u8>> {
-        let length = self.0.recv(&mut Vec::new(), libc::MSG_PEEK | libc::MSG_TRUNC)?;
-        let mut datagram = Vec::with_capacity(length.max(DATAGRAM_BYTES));
-        self.0.recv(&mut datagram, 0)?;
-        Ok(datagram)
+        self.0.recv_from_full().map(|(datagram, _)| datagram)
     }
 }
 
@@ -155,10 +156,7 @@ fn collect(mut attempt: impl FnMut(MessageVisitor<'_>) -> io::Result<u16>) -> io
 fn read_reply(mut receive: impl FnMut() -> io::Result<Vec<u8>>, each: MessageVisitor<'_>) -> io::Result<u16> {
     let mut flags = 0;
     loop {
-        let datagram = match receive() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            received => received?,
-        };
+        let datagram = receive()?;
         for message in messages(&datagram) {
             let message = message?;
             flags |= message.flags;

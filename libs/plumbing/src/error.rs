@@ -300,7 +300,7 @@ impl PlumbingError {
 /// The positive errno inside a netlink error, if it is one.
 pub(crate) fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
-        rtnetlink::Error::NetlinkError(message) => message.code.map(|code| -code.get()),
+        rtnetlink::Error::NetlinkError(message) => Some(-message.code),
         _ => None,
     }
 }

@@ -124,7 +124,7 @@ pub(super) async fn find(kernel: &RouteNetlink, config: &PlumbingConfig) -> Resu
 }
 
 fn refuses(rule: &KernelRule) -> bool {
-    matches!(rule.message.header.action, RuleAction::Blackhole | RuleAction::Unreachable | RuleAction::Prohibit)
+    matches!(rule.message.header.action, RuleAction::BlackHole | RuleAction::Unreachable | RuleAction::Prohibit)
 }
 
 /// Whether packets that match a rule never leave the host, as with a transparent proxy. A rule that picks an uplink may be meant for ours.

@@ -3,8 +3,8 @@
 //! Only this file speaks netlink messages; the rest of the module deals in the values of [`crate::desired`]. Requests that
 //! find their work already done (an address that exists, a route that is gone) succeed.
 
+mod connection;
 mod host_routes;
-mod listing;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,12 +13,11 @@ use getrandom::SysRng;
 use overlay_wire::Prefix;
 use overlay_wire::policy::PortRange;
 use rand_core::{Rng as _, UnwrapErr};
-use rtnetlink::Handle;
-use rtnetlink::packet_core::NLM_F_ACK;
+use rtnetlink::AddressMessageBuilder;
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo,
+    AfSpecInet, AfSpecUnspec, InetDevConfRequest, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo,
     LinkMessage,
 };
 use rtnetlink::packet_route::route::{
@@ -27,6 +26,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
+use self::connection::RouteConnection;
 use self::host_routes::{HostRoute, HostRoutes};
 use crate::desired::{IpFamily, IpRouteSpec, IpRouteTarget, IpRuleMatch, IpRuleSpec, PacketMark, RouteKey};
 use crate::error::{PlumbingError, errno};
@@ -98,26 +98,22 @@ pub(crate) struct KernelRoute {
 /// A netlink connection in the network namespace of the thread that opened it.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteNetlink {
-    handle: Handle,
+    connection: RouteConnection,
     host_routes: HostRoutes,
 }
 
 impl RouteNetlink {
     /// Opens a connection; must run inside a tokio runtime.
     pub(crate) fn open() -> Result<Self, PlumbingError> {
-        let (mut connection, handle, _) =
-            rtnetlink::new_connection_with_strict_check().map_err(PlumbingError::NetlinkSocket)?;
-        // The closing message of a list says whether it is whole.
-        connection.set_forward_done(true);
-        tokio::spawn(connection);
-        Ok(Self { handle, host_routes: HostRoutes::default() })
+        let connection = RouteConnection::open().map_err(PlumbingError::NetlinkSocket)?;
+        Ok(Self { connection, host_routes: HostRoutes::default() })
     }
 
     /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
     pub(crate) async fn link(&self, name: &str) -> Result<Option<HostLink>, PlumbingError> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.into()));
-        let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(request), NLM_F_ACK).await;
+        let answers = self.connection.look_up(RouteNetlinkMessage::GetLink(request)).await;
         match answers.and_then(|answers| links_of(&answers).pop().ok_or(rtnetlink::Error::RequestFailed)) {
             Ok(link) => Ok(Some(link)),
             Err(error) if matches!(errno(&error), Some(libc::ENODEV | libc::ENXIO)) => Ok(None),
@@ -127,7 +123,7 @@ impl RouteNetlink {
 
     /// Lists the links. While links come and go without a pause, one may be left out: see [`Self::complete`].
     pub(crate) async fn links(&self) -> Result<Vec<HostLink>, PlumbingError> {
-        let listed = listing::all(&self.handle, RouteNetlinkMessage::GetLink(LinkMessage::default())).await;
+        let listed = self.connection.dump(RouteNetlinkMessage::GetLink(LinkMessage::default())).await;
         Ok(links_of(&listed.map_err(PlumbingError::netlink("list interfaces"))?))
     }
 
@@ -153,44 +149,44 @@ impl RouteNetlink {
         message.header.change_mask = LinkFlags::Up;
         message.attributes = changes;
         let what = format!("change interface {index}");
-        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+        self.connection.change(RouteNetlinkMessage::NewLink(message)).await.map_err(PlumbingError::netlink(what))
     }
 
     pub(crate) async fn set_down(&self, index: u32) -> Result<(), PlumbingError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         message.header.change_mask = LinkFlags::Up;
-        let result = self.handle.link().change(message).execute().await;
+        let result = self.connection.change(RouteNetlinkMessage::NewLink(message)).await;
         tolerate(result, &[libc::ENODEV], || format!("set interface {index} down"))
     }
 
     /// Sets `rp_filter` of one interface to loose, over netlink because `/proc/sys` is read-only for a confined service.
     pub(crate) async fn loosen_rp_filter(&self, index: u32) -> Result<(), PlumbingError> {
-        let mut conf = InetDevConf::default();
-        conf.rp_filter = 2;
-        self.configure_inet(index, conf, format!("set rp_filter of interface {index}")).await
+        self.configure_inet(index, InetDevConfRequest::RpFilter(2), format!("set rp_filter of interface {index}")).await
     }
 
     /// Lets one interface take packets whose source is an address of this host, for the same reason over netlink.
     pub(crate) async fn accept_local(&self, index: u32) -> Result<(), PlumbingError> {
-        let mut conf = InetDevConf::default();
-        conf.accept_local = 1;
-        self.configure_inet(index, conf, format!("set accept_local of interface {index}")).await
+        self.configure_inet(index, InetDevConfRequest::AcceptLocal(1), format!("set accept_local of interface {index}"))
+            .await
     }
 
     /// Lets packets from and to 127.0.0.0/8 cross one interface, for the same reason over netlink.
     pub(crate) async fn route_localnet(&self, index: u32) -> Result<(), PlumbingError> {
-        let mut conf = InetDevConf::default();
-        conf.route_localnet = 1;
-        self.configure_inet(index, conf, format!("set route_localnet of interface {index}")).await
+        self.configure_inet(
+            index,
+            InetDevConfRequest::RouteLocalnet(1),
+            format!("set route_localnet of interface {index}"),
+        )
+        .await
     }
 
-    async fn configure_inet(&self, index: u32, conf: InetDevConf, what: String) -> Result<(), PlumbingError> {
+    async fn configure_inet(&self, index: u32, setting: InetDevConfRequest, what: String) -> Result<(), PlumbingError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        message.attributes =
-            vec![LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)])])];
-        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+        let inet = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(vec![setting])]);
+        message.attributes = vec![LinkAttribute::AfSpecUnspec(vec![inet])];
+        self.connection.change(RouteNetlinkMessage::NewLink(message)).await.map_err(PlumbingError::netlink(what))
     }
 
     /// Both ends are given a hardware address. udev replaces one that the kernel chose, a moment later, when a container may have learned it.
@@ -215,16 +211,16 @@ impl RouteNetlink {
             LinkAttribute::Group(group),
             LinkAttribute::LinkInfo(vec![
                 LinkInfo::Kind(InfoKind::Veth),
-                LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other))),
+                LinkInfo::Data(InfoData::Veth(vec![InfoVeth::Peer(other)])),
             ]),
         ];
         let what = format!("create veth {host}");
-        self.handle.link().add(message).execute().await.map_err(PlumbingError::netlink(what))?;
+        self.connection.create(RouteNetlinkMessage::NewLink(message)).await.map_err(PlumbingError::netlink(what))?;
         // The kernel takes no alias while it makes a link.
         let mut message = LinkMessage::default();
         message.attributes = vec![LinkAttribute::IfName(host.into()), LinkAttribute::IfAlias(alias.into())];
         let what = format!("name the owner of {host}");
-        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+        self.connection.change(RouteNetlinkMessage::NewLink(message)).await.map_err(PlumbingError::netlink(what))
     }
 
     /// The hardware address is fixed. Otherwise it would change as ports come and go, and containers would send to the
@@ -240,13 +236,15 @@ impl RouteNetlink {
             LinkAttribute::Address(BRIDGE_ADDRESS.to_vec()),
             LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]),
         ];
-        let result = self.handle.link().add(message).execute().await;
+        let result = self.connection.create(RouteNetlinkMessage::NewLink(message)).await;
         tolerate(result, &[libc::EEXIST], || format!("create bridge {name}"))
     }
 
     pub(crate) async fn delete_link(&self, name: &str) -> Result<(), PlumbingError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
-        let result = self.handle.link().del(link.index).execute().await;
+        let mut message = LinkMessage::default();
+        message.header.index = link.index;
+        let result = self.connection.change(RouteNetlinkMessage::DelLink(message)).await;
         tolerate(result, &[libc::ENODEV], || format!("delete interface {name}"))
     }
 
@@ -265,7 +263,7 @@ impl RouteNetlink {
         let mut request = AddressMessage::default();
         request.header.index = index;
         let address = |entry| if let RouteNetlinkMessage::NewAddress(message) = entry { Some(message) } else { None };
-        match listing::all(&self.handle, RouteNetlinkMessage::GetAddress(request)).await {
+        match self.connection.dump(RouteNetlinkMessage::GetAddress(request)).await {
             Ok(entries) => Ok(entries.into_iter().filter_map(address).collect()),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink("list addresses")(error)),
@@ -315,16 +313,17 @@ impl RouteNetlink {
     }
 
     pub(crate) async fn add_address(&self, index: u32, addr: IpAddr, len: u8) -> Result<(), PlumbingError> {
-        let mut request = self.handle.address().add(index, addr, len);
+        let mut message = AddressMessageBuilder::<IpAddr>::new().ifindex(index).address(addr, len).build();
         if addr.is_ipv6() {
-            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            message.header.flags = AddressHeaderFlags::NoDad;
             if len == 128 {
                 // Routes are in tables of ours, never in main.
-                let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
-                request.message_mut().attributes.push(AddressAttribute::Flags(flags));
+                let flags = AddressFlags::NoDad | AddressFlags::NoPrefixRoute;
+                message.attributes.push(AddressAttribute::Flags(flags));
             }
         }
-        tolerate(request.execute().await, &[libc::EEXIST], || format!("add address {addr}/{len}"))
+        let result = self.connection.create(RouteNetlinkMessage::NewAddress(message)).await;
+        tolerate(result, &[libc::EEXIST], || format!("add address {addr}/{len}"))
     }
 
     pub(crate) async fn delete_address(&self, index: u32, addr: IpAddr, len: u8) -> Result<(), PlumbingError> {
@@ -333,7 +332,7 @@ impl RouteNetlink {
         message.header.prefix_len = len;
         message.header.index = index;
         message.attributes = vec![AddressAttribute::Address(addr), AddressAttribute::Local(addr)];
-        let result = self.handle.address().del(message).execute().await;
+        let result = self.connection.change(RouteNetlinkMessage::DelAddress(message)).await;
         tolerate(result, &[libc::EADDRNOTAVAIL, libc::ENODEV], || format!("delete address {addr}/{len}"))
     }
 
@@ -341,7 +340,7 @@ impl RouteNetlink {
         let mut request = RuleMessage::default();
         request.header.family = address_family(family);
         let rule = |entry| if let RouteNetlinkMessage::NewRule(message) = entry { Some(message) } else { None };
-        match listing::all(&self.handle, RouteNetlinkMessage::GetRule(request)).await {
+        match self.connection.dump(RouteNetlinkMessage::GetRule(request)).await {
             Ok(entries) => Ok(entries.into_iter().filter_map(rule).map(|m| parse_rule(family, m)).collect()),
             Err(error) if errno(&error) == Some(libc::EAFNOSUPPORT) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink("list rules")(error)),
@@ -349,23 +348,24 @@ impl RouteNetlink {
     }
 
     pub(crate) async fn add_rule(&self, rule: &IpRuleSpec, protocol: u8) -> Result<(), PlumbingError> {
-        let mut request = self.handle.rule().add().table_id(rule.table).priority(rule.priority);
-        let message = request.message_mut();
+        let mut message = RuleMessage::default();
         message.header.family = address_family(rule.family);
         message.header.action = RuleAction::ToTable;
-        if rule.table > 255 {
-            message.header.table = RouteHeader::RT_TABLE_UNSPEC;
+        match u8::try_from(rule.table) {
+            Ok(small) => message.header.table = small,
+            Err(_) => message.attributes.push(RuleAttribute::Table(rule.table)),
         }
+        message.attributes.push(RuleAttribute::Priority(rule.priority));
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::from(protocol)));
         match &rule.selector {
-            IpRuleMatch::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
+            IpRuleMatch::Arrived(name) => message.attributes.push(RuleAttribute::IifName(name.clone())),
             IpRuleMatch::Calls { to, ports, without } => {
                 message.header.dst_len = to.len();
                 message.attributes.extend([
-                    RuleAttribute::Iifname("lo".to_owned()),
+                    RuleAttribute::IifName("lo".to_owned()),
                     RuleAttribute::Destination(to.addr()),
                     RuleAttribute::IpProtocol(IpProtocol::Tcp),
-                    RuleAttribute::DestinationPortRange(RulePortRange { start: ports.first(), end: ports.last() }),
+                    RuleAttribute::DestinationPortRange(RulePortRange::new(ports.first(), ports.last())),
                     RuleAttribute::FwMask(*without),
                 ]);
             }
@@ -376,11 +376,12 @@ impl RouteNetlink {
         if matches!(rule.selector, IpRuleMatch::NotMarked(_)) {
             message.header.flags |= RuleFlags::Invert;
         }
-        tolerate(request.execute().await, &[libc::EEXIST], || format!("add rule {}", rule.priority))
+        let result = self.connection.create(RouteNetlinkMessage::NewRule(message)).await;
+        tolerate(result, &[libc::EEXIST], || format!("add rule {}", rule.priority))
     }
 
     pub(crate) async fn delete_rule(&self, rule: &KernelRule) -> Result<(), PlumbingError> {
-        let result = self.handle.rule().del(rule.message.clone()).execute().await;
+        let result = self.connection.change(RouteNetlinkMessage::DelRule(rule.message.clone())).await;
         tolerate(result, &[libc::ENOENT], || format!("delete a rule to table {}", rule.table))
     }
 
@@ -395,7 +396,7 @@ impl RouteNetlink {
         filter.header.address_family = address_family(family);
         set_table(&mut filter, table);
         let route = |entry| if let RouteNetlinkMessage::NewRoute(message) = entry { Some(message) } else { None };
-        match listing::all(&self.handle, RouteNetlinkMessage::GetRoute(filter)).await {
+        match self.connection.dump(RouteNetlinkMessage::GetRoute(filter)).await {
             Ok(entries) => Ok(routes_of(entries.into_iter().filter_map(route).collect(), family, table)),
             // The table does not exist yet, or the kernel has no IPv6.
             Err(error) if matches!(errno(&error), Some(libc::ENOENT | libc::EAFNOSUPPORT)) => Ok(Vec::new()),
@@ -429,11 +430,11 @@ impl RouteNetlink {
             message.attributes.push(RouteAttribute::Priority(IPV6_METRIC));
         }
         let what = format!("add route {} to table {}", key.destination, key.table);
-        self.handle.route().add(message).replace().execute().await.map_err(PlumbingError::netlink(what))
+        self.connection.replace(RouteNetlinkMessage::NewRoute(message)).await.map_err(PlumbingError::netlink(what))
     }
 
     pub(crate) async fn delete_route(&self, route: &KernelRoute) -> Result<(), PlumbingError> {
-        let result = self.handle.route().del(route.message.clone()).execute().await;
+        let result = self.connection.change(RouteNetlinkMessage::DelRoute(route.message.clone())).await;
         tolerate(result, &[libc::ESRCH, libc::ENOENT], || {
             format!("delete route {} of table {}", route.key.destination, route.key.table)
         })
@@ -532,7 +533,7 @@ fn parse_address(message: &AddressMessage) -> Option<KernelAddress> {
         _ => None,
     });
     let flags = wide.unwrap_or_else(|| AddressFlags::from_bits_retain(u32::from(message.header.flags.bits())));
-    let mut passing = AddressFlags::Dadfailed | AddressFlags::Tentative | AddressFlags::Deprecated;
+    let mut passing = AddressFlags::DadFailed | AddressFlags::Tentative | AddressFlags::Deprecated;
     if ip.is_ipv6() {
         // In IPv6 this bit means temporary (linux/if_addr.h).
         passing |= AddressFlags::Secondary;
@@ -574,11 +575,14 @@ fn parse_rule(family: IpFamily, message: RuleMessage) -> KernelRule {
             }
             RuleAttribute::DestinationPortRange(range) => ports = PortRange::new(range.start, range.end),
             // Newer kernels add a mask to the ports.
-            RuleAttribute::IpProtocol(IpProtocol::Tcp) | RuleAttribute::Other(_) if message.header.dst_len > 0 => {}
+            RuleAttribute::IpProtocol(IpProtocol::Tcp)
+            | RuleAttribute::DestinationPortMask(_)
+            | RuleAttribute::Other(_)
+                if message.header.dst_len > 0 => {}
             RuleAttribute::Priority(value) => priority = *value,
             RuleAttribute::FwMark(value) => mark = Some(*value),
             RuleAttribute::FwMask(value) => mask = Some(*value),
-            RuleAttribute::Iifname(name) => arrived = Some(name.clone()),
+            RuleAttribute::IifName(name) => arrived = Some(name.clone()),
             RuleAttribute::Table(value) => table = *value,
             RuleAttribute::Protocol(value) => protocol = u8::from(*value),
             RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
@@ -671,6 +675,23 @@ mod tests {
             assert_eq!(families, [family]);
         }
         assert!(routes_of(answer(), IpFamily::V4, 1003).is_empty());
+    }
+
+    #[test]
+    fn own_rule_is_recognised_with_the_port_mask_that_newer_kernels_add() {
+        let mut message = RuleMessage::default();
+        message.header.action = RuleAction::ToTable;
+        message.header.dst_len = 32;
+        message.attributes = vec![
+            RuleAttribute::IifName("lo".to_owned()),
+            RuleAttribute::Destination([10, 42, 0, 7].into()),
+            RuleAttribute::IpProtocol(IpProtocol::Tcp),
+            RuleAttribute::DestinationPortRange(RulePortRange::new(80, 80)),
+            RuleAttribute::DestinationPortMask(u16::MAX),
+            RuleAttribute::FwMask(1),
+        ];
+        let selector = parse_rule(IpFamily::V4, message).spec.map(|spec| spec.selector);
+        assert!(matches!(selector, Some(IpRuleMatch::Calls { without: 1, .. })), "{selector:?}");
     }
 
     #[test]

@@ -15,7 +15,6 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
-use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::{mpsc, watch};
@@ -105,10 +104,10 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<KernelChange>) -
 
 /// Another program that turns forwarding on expects it to work at once.
 fn watch_settings(changes: mpsc::Sender<KernelChange>) -> io::Result<()> {
-    let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    let socket = TokioSocket::new(libc::NETLINK_ROUTE)?;
+    socket.socket_ref().bind(&SocketAddr::new(0, 0))?;
     for group in NETCONF_GROUPS {
-        socket.socket_mut().add_membership(group)?;
+        socket.socket_ref().add_membership(group)?;
     }
 
     // A header of four bytes comes before the attributes.
@@ -146,7 +145,14 @@ pub(super) fn follow_kernel(
     tokio::spawn(async move {
         // The connection ends with its last handle.
         let _handle = handle;
-        while let Some((message, _)) = messages.next().await {
+        while let Some(received) = messages.next().await {
+            let message = match received {
+                Ok((message, _)) => message,
+                Err(error) => {
+                    tracing::warn!(%error, "notifications about links and routes ended");
+                    return;
+                }
+            };
             let next = match &message.payload {
                 NetlinkPayload::InnerMessage(inner) => notify(Some(inner)),
                 NetlinkPayload::Overrun(_) => notify(None),
@@ -191,13 +197,13 @@ fn watch_nft(
     firewall: watch::Sender<()>,
     is_tampered: Arc<AtomicBool>,
 ) -> io::Result<()> {
-    let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    let socket = TokioSocket::new(libc::NETLINK_NETFILTER)?;
+    socket.socket_ref().bind(&SocketAddr::new(0, 0))?;
     // In a user namespace, the size is capped by `net.core.rmem_max`.
     if set_socket_recv_buffer_size_force(socket.socket_ref(), NFT_BUFFER_BYTES).is_err() {
         set_socket_recv_buffer_size(socket.socket_ref(), NFT_BUFFER_BYTES)?;
     }
-    socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
+    socket.socket_ref().add_membership(NFNLGRP_NFTABLES)?;
     tokio::spawn(async move {
         loop {
             let received = socket.recv_from_full().await;
