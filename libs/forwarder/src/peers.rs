@@ -27,6 +27,8 @@ const PENDING_PACKETS: usize = 128;
 /// The shortest interval between requests for a session, however many packets are pending, because all peers share the
 /// handshake queue.
 const ASK_EVERY: Duration = Duration::from_millis(100);
+/// The interval between fair unlocks of a peer. Each leaves the lock unused while its next owner wakes.
+const FAIR_UNLOCK_EVERY: Duration = Duration::from_millis(1);
 
 /// The kind and identity of a peer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -135,9 +137,21 @@ pub struct PeerState {
     pub gre_received: ReceiveSequence,
     pending: VecDeque<StagedPacket>,
     asked_at: Option<Instant>,
+    /// When a worker next hands the lock to a waiting thread.
+    fair_unlock_at: Option<Instant>,
 }
 
 impl PeerState {
+    /// Unlocks the peer for a worker. Busy workers take the lock again before a sleeping thread has woken, and could keep the
+    /// handshake thread or another worker out indefinitely. So now and then the lock passes straight to the longest waiter.
+    #[inline]
+    pub(crate) fn unlock(mut state: MutexGuard<'_, Self>, now: Instant) {
+        if state.fair_unlock_at.is_none_or(|at| now >= at) {
+            state.fair_unlock_at = Some(now + FAIR_UNLOCK_EVERY);
+            MutexGuard::unlock_fair(state);
+        }
+    }
+
     /// Whether no packet waits, and the tunnel has no short timers.
     pub(crate) fn allows_slow_tick(&self) -> bool {
         self.pending.is_empty() && self.tunnel.as_ref().is_none_or(WireguardTunnel::allows_slow_tick)

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use overlay_wire::packet::protocol;
+use parking_lot::MutexGuard;
 
 use super::Conntrack;
 use super::entry::{FlowEntry, NO_SLOT, ProtocolState, SINGLE_EXCHANGE, TICKS_PER_SECOND, Tick};
@@ -88,6 +89,8 @@ impl Conntrack {
         } else {
             SaveCursor { slot: cursor.slot + SLOTS, ..*cursor }
         };
+        // The next call would take the lock again before a waiting worker has woken.
+        MutexGuard::unlock_fair(shard);
         cursor.shard < self.shards.len()
     }
 
@@ -182,7 +185,8 @@ impl Conntrack {
                 is_done = slots.is_none();
                 let changed = slots.into_iter().flatten().flat_map(|slot| shard.slots(slot, 1));
                 changed.filter(|entry| entry.is_live()).for_each(|entry| emit(entry, now, &mut out));
-                drop(shard);
+                // The next round would take the lock again before a waiting worker has woken.
+                MutexGuard::unlock_fair(shard);
                 write(&out);
                 out.clear();
             }

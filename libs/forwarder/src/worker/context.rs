@@ -98,6 +98,15 @@ impl<'s> BatchContext<'s> {
     /// Unlocks the peer that was used last, if any.
     #[inline]
     pub(super) fn unlock_peer(&mut self) {
-        self.locked = None;
+        if let Some(locked) = self.locked.take() {
+            PeerState::unlock(locked.state, self.now);
+        }
+    }
+}
+
+impl Drop for BatchContext<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.unlock_peer();
     }
 }

@@ -8,6 +8,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
+use parking_lot::MutexGuard;
+
 use super::{LegStep, MAX_AFFINITIES, NatFlow, NatKey, NatPhase, NatShard, NatTable};
 use crate::journal::DirtySlots;
 use crate::service::closed_ports::ClosedPorts;
@@ -181,7 +183,8 @@ impl NatTable {
                 for flow in slots.into_iter().flatten().filter_map(|slot| shard.flows.get(slot)?.as_ref()) {
                     NatChange::of(flow, now_ms).emit(&mut out);
                 }
-                drop(shard);
+                // The next round would take the lock again before a waiting worker has woken.
+                MutexGuard::unlock_fair(shard);
                 write(&out);
                 out.clear();
             }
