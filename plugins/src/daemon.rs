@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_control::api::{
-    AddressHold, AddressInventory, CheckInfo, DnsStatus, Done, EndpointInfo, EndpointLease, EndpointRequest,
-    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, OmittedPart,
-    PortSelector, PublishRequest, PublishedPort, RememberedAddress, ServiceInfo, call,
+    AddressHold, AddressInventory, DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices,
+    EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, OmittedPart, PortSelector,
+    PublishRequest, PublishedPort, RememberedAddress, call,
 };
 use overlay_control::{Call, Code, ControlClient, ControlError};
 use overlay_wire::gossip::LabelSet;
@@ -22,9 +22,6 @@ use timeouts::{DaemonTimeouts, POLL_INTERVAL};
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
 /// The longest silence from the daemon, chosen so that an engine learns of a hang within 3 s.
 pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
-/// Up to this many ports are published one at a time, because a daemon still running from before an upgrade does not
-/// accept lists.
-const MAX_SINGLE_PORTS: usize = 4;
 
 /// A connection with time limits.
 pub(crate) struct DaemonSession {
@@ -64,17 +61,9 @@ impl DaemonSession {
         answer
     }
 
-    /// Sends a request that older daemons lack. It uses a separate connection, because they would close it.
-    fn call_if_supported(&mut self, request: impl Call<Answer = Done>) -> Result<(), ControlError> {
-        match Self::connect_with(&self.socket, self.timeouts.clone())?.call(request) {
-            Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),
-            other => other.map(drop),
-        }
-    }
-
     /// Sends a report for `status` to show.
     pub(crate) fn report(&mut self, report: EngineReport) -> Result<(), ControlError> {
-        self.call_if_supported(call::Engine(report))
+        self.call(call::Engine(report)).map(drop)
     }
 
     /// Reports the omitted parts of a container's configuration, if there are any.
@@ -93,24 +82,7 @@ impl DaemonSession {
     /// Reports why a container is not fit for new connections, or that it is.
     pub(crate) fn set_fitness(&mut self, endpoint: &str, fault: Option<&str>) -> Result<(), ControlError> {
         let (endpoint, fault) = (endpoint.to_owned(), fault.map(str::to_owned));
-        self.call_if_supported(call::service::EndpointFitness { endpoint, fault })
-    }
-
-    /// Sends a request that names a container's identity, or the plain one if there is none or the daemon is older.
-    fn call_for<C: Call>(
-        &mut self,
-        identified: Option<impl Call<Answer = C::Answer>>,
-        plain: C,
-    ) -> Result<C::Answer, ControlError> {
-        match identified.map(|request| self.call(request)) {
-            None => {}
-            // It has closed the connection.
-            Some(Err(ControlError::Api(error))) if error.code.as_str() == Code::BadFrame.name() => {
-                self.client = Self::connect_with(&self.socket, self.timeouts.clone())?.client;
-            }
-            Some(answer) => return answer,
-        }
-        self.call(plain)
+        self.call(call::service::EndpointFitness { endpoint, fault }).map(drop)
     }
 
     /// Begins to attach a container. `identity` is needed if the request does not tell it from others: see [`crate::identity`].
@@ -119,11 +91,10 @@ impl DaemonSession {
         request: EndpointRequest,
         identity: Option<&str>,
     ) -> Result<EndpointLease, ControlError> {
-        let identified = identity.map(|identity| call::ipam::PrepareFor {
-            endpoint: Box::new(request.clone()),
-            identity: identity.to_owned(),
-        });
-        self.call_for(identified, call::EndpointPrepare(request))
+        match identity.map(str::to_owned) {
+            Some(identity) => self.call(call::ipam::PrepareFor { endpoint: Box::new(request), identity }),
+            None => self.call(call::EndpointPrepare(request)),
+        }
     }
 
     /// Plans how a new link shares routes with the container's existing links.
@@ -138,43 +109,25 @@ impl DaemonSession {
 
     /// Publishes all of the ports or none, and returns them in order. They are removed with the endpoint.
     pub(crate) fn publish(&mut self, requests: Vec<PublishRequest>) -> Result<Vec<PublishedPort>, ControlError> {
-        if !requests.is_empty() && !self.engine_sockets.is_empty() {
-            return self.call(call::nat::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
+        if requests.is_empty() {
+            Ok(Vec::new())
+        } else if self.engine_sockets.is_empty() {
+            self.call(call::nat::PublishAll(requests))
+        } else {
+            self.call(call::nat::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() })
         }
-        if requests.len() > MAX_SINGLE_PORTS {
-            return self.call(call::nat::PublishAll(requests));
-        }
-        let mut ports = Vec::with_capacity(requests.len());
-        for request in requests {
-            ports.extend(self.call(call::nat::Publish(request))?);
-        }
-        Ok(ports)
     }
 
     /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
     pub(crate) fn name(&mut self, endpoint: &str, requested: &[String]) -> Result<Vec<String>, ControlError> {
-        let (mut names, mut left_out) = dns_names::partition(requested.iter().map(String::as_str));
-        let request = |names: &[String]| call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.to_vec() };
-        match self.call(request(&names)) {
-            // A daemon from before an upgrade takes no dots.
-            Err(ControlError::Api(error)) if error.code == Code::Invalid.name() => {
-                let dotted = names.extract_if(.., |name| name.contains('.'));
-                left_out.extend(dotted.map(|name| format!("{name:?} has dots, which needs a newer overlayd")));
-                self.call(request(&names))?
-            }
-            answer => answer?,
-        };
+        let (names, left_out) = dns_names::partition(requested.iter().map(String::as_str));
+        self.call(call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.clone() })?;
         self.omit(endpoint, OmittedPart::Names, &left_out).map(|()| names)
     }
 
     /// The status of the DNS server.
     pub(crate) fn dns(&mut self) -> Result<DnsStatus, ControlError> {
         self.call(call::dns::Status)
-    }
-
-    /// The same from a daemon that answers on behalf of containers. An older one closes the connection.
-    pub(crate) fn relay_status(&mut self) -> Result<DnsStatus, ControlError> {
-        self.call(call::dns::RelayStatus)
     }
 
     /// Has an endpoint's queries for outside names forwarded to these servers.
@@ -224,16 +177,6 @@ impl DaemonSession {
         self.omit(&endpoint, OmittedPart::Services, &notes)
     }
 
-    /// Every service of the cluster, with its instances.
-    pub(crate) fn services(&mut self) -> Result<Vec<ServiceInfo>, ControlError> {
-        self.call(call::service::List)
-    }
-
-    /// The checks of this host's instances.
-    pub(crate) fn checks(&mut self) -> Result<Vec<CheckInfo>, ControlError> {
-        self.call(call::service::Checks)
-    }
-
     /// Lets an endpoint's services finish their existing connections.
     pub(crate) fn drain(&mut self, endpoint: &str) -> Result<(), ControlError> {
         let endpoint = endpoint.to_owned();
@@ -277,21 +220,21 @@ impl DaemonSession {
     }
 
     pub(crate) fn hold(&mut self, requested: AddressHold, identity: Option<&str>) -> Result<HeldAddress, ControlError> {
-        let identified =
-            identity.map(|identity| call::ipam::HoldFor { hold: requested.clone(), identity: identity.to_owned() });
-        self.call_for(identified, call::AddressHold(requested))
+        match identity.map(str::to_owned) {
+            Some(identity) => self.call(call::ipam::HoldFor { hold: requested, identity }),
+            None => self.call(call::AddressHold(requested)),
+        }
     }
 
     pub(crate) fn release(&mut self, owner: &str, address: IpAddr, identity: Option<&str>) -> Result<(), ControlError> {
-        let identified = identity.map(|identity| call::ipam::ReleaseFor {
-            owner: owner.to_owned(),
-            address,
-            identity: identity.to_owned(),
-        });
-        self.call_for(identified, call::AddressRelease { owner: owner.to_owned(), address }).map(drop)
+        let owner = owner.to_owned();
+        match identity.map(str::to_owned) {
+            Some(identity) => self.call(call::ipam::ReleaseFor { owner, address, identity }).map(drop),
+            None => self.call(call::AddressRelease { owner, address }).map(drop),
+        }
     }
 
-    /// The addresses that wait for a container. A daemon before 0.5.0 closes the connection.
+    /// The addresses that wait for a container.
     pub(crate) fn remembered(&mut self) -> Result<Vec<RememberedAddress>, ControlError> {
         self.call(call::ipam::Remembered)
     }

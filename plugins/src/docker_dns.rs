@@ -119,7 +119,7 @@ impl DockerDns {
         let mut put = Map::new();
         for (key, value) in [("dns", json!(names.servers)), ("dns-search", json!(names.search))] {
             let ours = backup.as_ref().and_then(|backup| backup.put.get(key));
-            // An earlier release has written a search list, which is no longer needed.
+            // A search list of ours that is no longer needed is taken out.
             if key == "dns-search" && names.search.is_empty() {
                 object.retain(|known, value| known != key || Some(&*value) != ours);
                 continue;
@@ -267,7 +267,7 @@ impl DockerDns {
     fn read_backup(&self) -> Result<Option<ConfigBackup>, ApiError> {
         let path = self.backup();
         let Some(text) = read(&path)? else { return Ok(None) };
-        // Earlier releases left it readable by all.
+        // It has a copy of dockerd's settings, which may hold secrets.
         let _ = fs::set_permissions(&path, fs::Permissions::from_mode(BACKUP_MODE));
         let damaged = |error: serde_json::Error| {
             let next = format!("take \"dns\" and \"dns-search\" out of {} and remove this file", self.file.display());
@@ -419,7 +419,7 @@ mod tests {
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);
         assert!(plan.file.is_symlink() && now(&plan)["dns"] == json!(["10.42.1.1"]));
-        // Loose permissions from an earlier release are tightened.
+        // Loose permissions are tightened.
         fs::set_permissions(plan.backup(), fs::Permissions::from_mode(0o644)).unwrap();
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);

@@ -8,7 +8,6 @@ mod error;
 pub(crate) mod handover;
 pub(crate) mod inspect;
 pub(crate) mod naming;
-mod recover;
 
 use std::path::Path;
 use std::time::Duration;

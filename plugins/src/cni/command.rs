@@ -83,7 +83,6 @@ fn add(config: &NetworkConfig, environment: &CniEnvironment) -> Result<Value, Cn
         container: services::short_id(container),
         ports: config.mappings()?.into_iter().collect(),
         services: services::declarations(config)?,
-        recovered: Vec::new(),
         refused: Vec::new(),
     };
     // podman 4 passes no labels. It gives a container's name as both the name and the namespace of a pod that has no UID.

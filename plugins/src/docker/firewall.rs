@@ -11,7 +11,8 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 const CHAIN: &str = "FORWARD";
-/// The chain that Docker reserves for the host's administrator. Releases up to 0.5.0 had their rules at its head.
+/// The chain that Docker reserves for the host's administrator. A saved ruleset may bring rules of ours back into it, where they
+/// would pass packets before the administrator's refusals.
 const USER_CHAIN: &str = "DOCKER-USER";
 /// The suffix that marks our rules.
 const RULE_SUFFIX: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];

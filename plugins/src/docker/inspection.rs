@@ -13,15 +13,13 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
 
 use super::dns::DaemonDns;
-use overlay_wire::policy::project;
-
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
 use super::driver::{CallDeadline, DockerDriver, endpoint_name};
 use super::firewall;
 use super::inventory_entry::InventoryEntry;
 use super::refusal::CallRefusal;
 use super::state::NetworkRecord;
-use crate::container_labels::{of_project, remove_image_labels};
+use crate::container_labels::remove_image_labels;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while the daemon does not answer.
@@ -39,47 +37,18 @@ impl DockerDriver {
     /// Keeps the daemon informed, and learns the address of its DNS server. Runs forever.
     pub(super) fn run_inspections(&self) {
         let mut ignored = Vec::new();
-        let mut has_projects = false;
         let mut damage = None;
         for round in (0..THOROUGH_ROUNDS).cycle() {
             if round == 0 || damage.is_some() {
                 damage = self.unknown_networks().or_else(|| self.without_routes());
             }
             let reported = self.inspect(&mut ignored, damage.clone());
-            has_projects = has_projects || reported.is_ok() && self.add_projects().is_some();
             std::thread::sleep(if matches!(reported, Err(ControlError::NotRunning { .. })) {
                 RETRY_INTERVAL
             } else {
                 INTERVAL
             });
         }
-    }
-
-    /// Tells the daemon the projects of containers that an earlier release has attached. Returns `None` if it must be tried again.
-    fn add_projects(&self) -> Option<()> {
-        let attached = self.daemon(&CallDeadline::for_attempt()).ok()?.endpoints().ok()?;
-        let lacks_project =
-            |name: &str| attached.iter().any(|it| it.name == name && !it.labels.contains_key(project::KEY));
-        let running = self
-            .state
-            .lock()
-            .endpoints
-            .iter()
-            .filter(|(id, _)| lacks_project(&endpoint_name(id)))
-            .map(|(id, endpoint)| (id.clone(), endpoint.network.clone()))
-            .collect::<Vec<_>>();
-
-        for (id, network) in running {
-            let known =
-                self.dockerd.network(&network, BACKGROUND_TIMEOUT).ok()?.and_then(|mut it| it.endpoints.remove(&id));
-            let Some(known) = known else { continue };
-            let container = self.container(&known.name, BACKGROUND_TIMEOUT).ok()?;
-            let labels = of_project(&container.and_then(|it| it.labels).unwrap_or_default());
-            if !labels.is_empty() {
-                self.daemon(&CallDeadline::for_attempt()).ok()?.label(&endpoint_name(&id), labels).ok()?;
-            }
-        }
-        Some(())
     }
 
     /// Asks for the daemon's DNS server, unless the known one fits this membership.
@@ -99,7 +68,7 @@ impl DockerDriver {
     }
 
     fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
-        let status = self.daemon(&CallDeadline::for_attempt())?.relay_status();
+        let status = self.daemon(&CallDeadline::for_attempt())?.dns();
         if let Ok(status) = &status {
             *self.sandboxes.overlay.unfiltered_addresses.lock() =
                 status.has_domain_rules.then(|| status.unjudged.clone());

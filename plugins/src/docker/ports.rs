@@ -183,7 +183,6 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("control");
         let asked = fake_daemon::daemon(&socket, |request| match request {
-            Request::Nat(NatRequest::Publish(one)) => Some(Response::PublishedPorts(vec![published(one)])),
             Request::Nat(NatRequest::PublishAll(all)) => {
                 Some(Response::PublishedPorts(all.iter().map(published).collect()))
             }
@@ -198,7 +197,7 @@ mod tests {
         publish(&mut DaemonSession::connect(&socket).unwrap(), "docker/e", &endpoint).unwrap();
         let count = |request: Request| match request {
             Request::Nat(NatRequest::PublishAll(all)) => all.len(),
-            _ => 1,
+            other => panic!("{other:?}"),
         };
         assert_eq!(asked.try_iter().map(count).collect::<Vec<_>>(), [201, 1, 202]);
     }

@@ -54,7 +54,7 @@ impl PluginState {
     /// Whether an endpoint is its container's primary link. Only there can everyone reach its services, including the
     /// host's checks.
     ///
-    /// Among links that an earlier release joined, the one that it chose stays primary, because it has the routes.
+    /// Among links that are not `ranked`, the one with the routes stays primary.
     pub(super) fn is_primary(&self, id: &str) -> bool {
         let Some(own) = self.endpoints.get(id) else { return false };
         let Some(sandbox) = &own.sandbox else { return false };
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn link_that_an_earlier_release_chose_leads_until_it_leaves_or_a_better_one_is_connected() {
+    fn unranked_link_with_the_routes_leads_until_it_leaves_or_a_better_one_is_connected() {
         let directory = tempfile::tempdir().unwrap();
         let mut state = PluginState::open(directory.path()).unwrap();
         let primary = |state: &PluginState| {

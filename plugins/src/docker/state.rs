@@ -85,7 +85,7 @@ impl PoolRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ClusterMapping {
-    /// The default network, either by request or because an older release supported no other.
+    /// The default network.
     #[default]
     Default,
     /// The network with the same name as the Docker network. Drivers do not get that name, so it is looked up later.
@@ -162,7 +162,7 @@ pub(super) struct EndpointRecord {
     /// How often those routes were halved; of a container's links, the one with the most splits carries the traffic.
     #[serde(default)]
     pub(super) splits: u8,
-    /// Whether it joined under the rule of [`crate::primary`]. In earlier releases the first link to join had the routes and services.
+    /// Whether it joined under the rule of [`crate::primary`]. Among joined links without it, the one that `leads` is primary.
     #[serde(default)]
     pub(super) ranked: bool,
     /// Its `gw-priority`.
@@ -186,7 +186,7 @@ pub(super) struct EndpointRecord {
     /// The labels of its container that ask for services.
     #[serde(default)]
     pub(super) services: BTreeMap<String, String>,
-    /// The number of its container's stop signal, once dockerd has reported it. Earlier releases did not ask for it.
+    /// The number of its container's stop signal, once dockerd has reported it.
     #[serde(default)]
     pub(super) stop_signal: Option<String>,
     /// Whether dockerd deleted it; the daemon may have it still.
@@ -204,7 +204,7 @@ pub(super) struct EndpointRecord {
 impl EndpointRecord {
     /// Whether everything that dockerd reports about its container is known, and its services are registered.
     pub(super) fn is_complete(&self) -> bool {
-        self.named && self.container.is_some() && self.stop_signal.is_some()
+        self.named && self.container.is_some()
     }
 }
 
@@ -310,15 +310,47 @@ impl PluginState {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use serde::de::DeserializeOwned;
+    use serde_json::Value;
+
     use super::*;
 
+    /// Asserts that a store has every file of its folder, with every value in it. Returns the number of files.
+    fn assert_whole<T: Serialize + DeserializeOwned + Clone>(store: &ObjectStore<T>, folder: &Path) -> usize {
+        let files = children(folder);
+        for path in &files {
+            let stored: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+            let loaded = serde_json::to_value(store.get(path.file_stem().unwrap().to_str().unwrap()).unwrap()).unwrap();
+            for (key, value) in stored.as_object().unwrap() {
+                assert_eq!(&loaded[key], value, "{key} in {}", path.display());
+            }
+        }
+        files.len()
+    }
+
+    fn children(folder: &Path) -> Vec<PathBuf> {
+        fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
+    }
+
     #[test]
-    fn endpoint_of_a_release_that_knew_no_stop_signals_is_asked_for_again() {
-        let read = |more: &str| -> EndpointRecord {
-            let text = format!(r#"{{"network":"n","addresses":[],"since":0,"container":"c","named":true{more}}}"#);
-            serde_json::from_str(&text).expect("an endpoint")
-        };
-        assert!(!read("").is_complete());
-        assert!(read(r#","stop_signal":"15""#).is_complete(), "the control");
+    fn stored_state_of_every_release_opens_whole() {
+        let releases = children(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures"));
+        let hosts = releases.iter().flat_map(|release| children(release));
+        let mut files = 0;
+        for fixture in hosts.filter(|folder| folder.join("pools").exists()) {
+            let copy = tempfile::tempdir().unwrap();
+            assert!(Command::new("cp").arg("-rT").arg(&fixture).arg(copy.path()).status().unwrap().success());
+
+            let state = PluginState::open(copy.path()).unwrap();
+            files += assert_whole(&state.pools, &fixture.join("pools"));
+            files += assert_whole(&state.networks, &fixture.join("networks"));
+            files += assert_whole(&state.endpoints, &fixture.join("endpoints"));
+            files += assert_whole(&state.images, &fixture.join("images"));
+            files += assert_whole(&state.inventory, &fixture.join("containers"));
+        }
+        assert!(files >= 9, "only {files} files were found");
     }
 }

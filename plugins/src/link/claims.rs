@@ -17,7 +17,6 @@ use std::path::PathBuf;
 
 use overlay_control::ControlError;
 use overlay_control::api::{EndpointInfo, EndpointServices, EngineKind, PortProtocol, PublishRequest, PublishedPort};
-use overlay_wire::service::Registration;
 use serde::{Deserialize, Serialize};
 
 use crate::attach::{Namespace, RUN_DIRECTORY};
@@ -69,9 +68,6 @@ pub(crate) struct LinkClaims {
     pub(crate) ports: BTreeSet<HostPortMapping>,
     /// The keys and values that declare services.
     pub(crate) services: BTreeMap<String, String>,
-    /// Instances read back from the daemon, because their declarations were not recorded.
-    #[serde(default)]
-    pub(crate) recovered: Vec<Registration>,
     /// The reasons why other services that were asked for are not in `services`.
     #[serde(skip)]
     pub(crate) refused: Vec<String>,
@@ -80,7 +76,7 @@ pub(crate) struct LinkClaims {
 impl LinkClaims {
     /// Whether nothing is claimed.
     pub(crate) fn is_empty(&self) -> bool {
-        self.ports.is_empty() && self.services.is_empty() && self.recovered.is_empty()
+        self.ports.is_empty() && self.services.is_empty()
     }
 
     /// The instances of a link with these addresses.
@@ -88,7 +84,6 @@ impl LinkClaims {
         let address = addresses.iter().min_by_key(|address| address.is_ipv6());
         let asked = address.map(|address| service_labels::read(&self.services, *address, &self.container));
         let mut asked = asked.unwrap_or_default();
-        asked.instances.extend(self.recovered.iter().cloned());
         asked.refused.extend(self.refused.iter().cloned());
         asked
     }
@@ -263,7 +258,6 @@ pub(super) mod tests {
             container: "c0ffee".into(),
             ports: ports.iter().map(mapping).collect(),
             services: [("overlay.service.name".to_owned(), service.to_owned())].into(),
-            recovered: Vec::new(),
             refused: Vec::new(),
         }
     }

@@ -6,7 +6,6 @@ use overlay_control::ControlError;
 use overlay_control::api::{EndpointInfo, EndpointState};
 
 use super::claims::{ClaimFiles, ContainerClaims, LinkClaims};
-use super::recover;
 use crate::attach::Namespace;
 use crate::daemon::DaemonSession;
 
@@ -40,17 +39,12 @@ pub(crate) fn arrive(
         return Ok(());
     }
     let mut links = others(&claims.netns, &name, known);
-    // Recover unrecorded claims now, before the new link can take them over.
-    for other in links.iter().filter(|other| files.read(&other.name).is_empty()) {
-        files.write(&other.name, &recover::claims(daemon, other)?)?;
-    }
     links.push(link);
     Ok(ContainerClaims::new(daemon, links, &files)?.grant_to(daemon, &name)?)
 }
 
 /// Moves a link's ports and services to the container's other links and then calls `remove`, so that the ports never
-/// close. A failed move does not block the removal and is retried afterwards, because an older daemon publishes a port
-/// only once it is free.
+/// close. A failed move does not block the removal.
 pub(crate) fn leave<T>(
     daemon: &mut DaemonSession,
     files: &ClaimFiles,
@@ -62,38 +56,32 @@ pub(crate) fn leave<T>(
         let left = others(&gone.netns, endpoint, &daemon.endpoints()?);
         ContainerClaims::new(daemon, left, files)?.reassign(daemon, &gone)
     };
-    let is_done = gone.is_empty() || hand_over(daemon).is_ok();
-    let removed = remove(daemon);
-    if !is_done && let Err(error) = hand_over(daemon) {
+    if !gone.is_empty()
+        && let Err(error) = hand_over(daemon)
+    {
         eprintln!("the ports and services of {endpoint} were not moved to another link: {error}");
     }
+    let removed = remove(daemon);
     files.remove(endpoint);
     removed
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
-    use overlay_control::api::{NatRequest, Request, Response};
+    use overlay_control::api::{Request, Response};
 
     use super::super::claims::tests::{claims, link};
     use super::*;
     use crate::fake_daemon;
 
     #[test]
-    fn port_that_an_older_daemon_will_not_move_is_published_after_the_removal() {
+    fn link_is_removed_after_the_move_even_if_its_port_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let (socket, files) = (directory.path().join("control"), ClaimFiles(directory.path().join("claims")));
-        let is_free = Cell::new(false);
-        let asked = fake_daemon::daemon(&socket, move |request| match request {
+        let asked = fake_daemon::daemon(&socket, |request| match request {
             Request::EndpointList => Some(Response::Endpoints(vec![link("stays", &["10.42.1.5"])])),
-            Request::Nat(NatRequest::Publish(_)) if !is_free.get() => None,
-            Request::Nat(NatRequest::Publish(_)) => Some(Response::PublishedPorts(Vec::new())),
-            other => {
-                is_free.set(is_free.get() || matches!(other, Request::EndpointRemove { .. }));
-                Some(Response::Done { changed: true, notes: Vec::new() })
-            }
+            Request::Nat(_) => None,
+            _ => Some(Response::Done { changed: true, notes: Vec::new() }),
         });
         for name in ["goes", "stays"] {
             files.write(name, &claims(&[(None, 8080)], "web")).unwrap();
@@ -106,6 +94,6 @@ mod tests {
             _ => None,
         };
         let steps: Vec<&str> = asked.try_iter().filter_map(step).collect();
-        assert_eq!(steps, ["publish", "serve", "remove", "publish", "serve"]);
+        assert_eq!(steps, ["publish", "serve", "remove"]);
     }
 }

@@ -179,14 +179,7 @@ fn spec(
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.
     let names = [&call.container_name].into_iter().chain(&call.link.aliases).cloned().collect();
-    let claims = LinkClaims {
-        netns: netns.to_owned(),
-        container: short_id,
-        ports: call.ports()?,
-        services,
-        recovered: Vec::new(),
-        refused,
-    };
+    let claims = LinkClaims { netns: netns.to_owned(), container: short_id, ports: call.ports()?, services, refused };
     let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
     Ok(LinkSpec { request, identity: container.identity.clone(), claims, mac, names, labels_left_out, limits: None })
 }

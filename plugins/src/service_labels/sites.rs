@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_with_more_than_names_is_hidden_from_older_releases() {
+    fn claim_with_more_than_names_has_a_key_of_its_own() {
         assert_eq!(declared("@path=/").0, ["overlay-hosts: a.test"]);
         assert_eq!(
             declared("@path=/a/;@strip=true;@settings=login, lan;@scheme=https;@timeout=5m").0,
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_prefix_draws_a_warning_and_keeps_the_site_as_in_earlier_releases() {
+    fn wrong_prefix_draws_a_warning_and_keeps_the_site() {
         for error in [
             "overlay.settings=login",
             "overlayd.service.settings=login",
