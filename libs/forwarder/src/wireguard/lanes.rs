@@ -25,13 +25,13 @@ use super::LaneSession;
 use budget::SessionBudget;
 pub(crate) use gaps::CounterGaps;
 pub(crate) use label::{FlowHash, LANE_AT, LaneLabel, OWN_PORT};
-pub(crate) use message::{HelloBody, LaneMessage, MESSAGE_BYTES, OwnPortCheck};
+pub(crate) use message::{LaneMessage, MESSAGE_BYTES, OwnPortCheck};
 use receiver::LaneReceiver;
 pub(crate) use receiver::ReceivingSession;
 use sender::LaneSender;
 pub(crate) use sender::{LaneDemand, PortChoice, SendingSession, SendingSessions};
 
-/// A peer gets this many hellos after each handshake, until it answers. Releases before 0.4.0 never do.
+/// A peer gets this many hellos after each handshake, until it answers.
 const MAX_HELLOS: u8 = 4;
 const HELLO_EVERY: Duration = Duration::from_secs(1);
 /// A forged counter can make a worker wait. After one, nobody waits for that peer's datagrams for this long.
@@ -60,10 +60,6 @@ impl LocalLanes {
             receiving: SessionBudget::new(MAX_RECEIVING),
         }
     }
-
-    fn hello(&self) -> HelloBody {
-        HelloBody { workers: self.workers, answers_checks: true }
-    }
 }
 
 /// The lanes of both directions with one member, under its lock.
@@ -71,7 +67,7 @@ impl LocalLanes {
 pub(crate) struct PeerLanes {
     /// The peer's process that the main session leads to, by the upper 24 bits of its indexes.
     process: Option<u32>,
-    /// `None` until that process has shown that it knows lanes.
+    /// `None` until that process has told its number of workers.
     pub(crate) sender: Option<LaneSender>,
     pub(crate) receiver: LaneReceiver,
     hellos_left: u8,
@@ -94,7 +90,7 @@ impl PeerLanes {
         }
     }
 
-    /// Notes the process that the main session leads to. After a take-over that is another one, possibly of an older release.
+    /// Notes the process that the main session leads to. After a take-over that is another one.
     #[inline]
     pub(super) fn handle_process(&mut self, process: u32) {
         if self.process.replace(process) != Some(process) {
@@ -187,15 +183,16 @@ impl PeerLanes {
         now: Instant,
     ) -> Option<LaneMessage> {
         match message {
-            LaneMessage::Hello(hello) | LaneMessage::HelloReply(hello) => {
-                self.sender.get_or_insert_with(|| LaneSender::new(local.workers, *hello, now));
-                matches!(message, LaneMessage::Hello(_)).then_some(LaneMessage::HelloReply(local.hello()))
+            LaneMessage::Hello { workers } | LaneMessage::HelloReply { workers } => {
+                self.sender.get_or_insert_with(|| LaneSender::new(local.workers, *workers, now));
+                matches!(message, LaneMessage::Hello { .. })
+                    .then_some(LaneMessage::HelloReply { workers: local.workers })
             }
             LaneMessage::Initiation { lane, handshake } => {
                 self.receiver.handle_initiation(*lane, handshake, &local.receiving, new_session, now)
             }
             LaneMessage::Stop => {
-                self.sender = Some(LaneSender::new(1, HelloBody { workers: 1, answers_checks: false }, now));
+                self.sender = Some(LaneSender::new(1, 1, now));
                 None
             }
             LaneMessage::Check(check) => Some(LaneMessage::Heard(*check)),
@@ -217,7 +214,7 @@ impl PeerLanes {
 
         self.hellos_left -= 1;
         self.hello_sent_at = Some(now);
-        Some(LaneMessage::Hello(local.hello()))
+        Some(LaneMessage::Hello { workers: local.workers })
     }
 }
 

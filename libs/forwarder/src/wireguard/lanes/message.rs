@@ -1,6 +1,6 @@
 //! The messages about lanes, which travel inside the main session. `docs/internals/wire-format.md` has the layouts.
 //!
-//! Each begins like an IPv4 packet of length zero. No container can send that, and releases before 0.4.0 take it for a keepalive.
+//! Each begins like an IPv4 packet of length zero. No container can send that.
 
 use std::num::NonZeroU8;
 
@@ -23,22 +23,8 @@ const STOP: u8 = 9;
 const CHECK: u8 = 10;
 const HEARD: u8 = 11;
 
-/// The flag in a hello by which its sender says that it answers checks.
+/// The flag in every hello. It is never read, but release 0.6.0 sends no checks to a peer that leaves it out.
 const ANSWERS_CHECKS: u8 = 1;
-
-/// The fields of a hello and of its reply.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct HelloBody {
-    pub(crate) workers: u8,
-    /// Release 0.4.0 does not, and would take a worker's own port for this host's address.
-    pub(crate) answers_checks: bool,
-}
-
-impl HelloBody {
-    fn flags(self) -> u8 {
-        if self.answers_checks { ANSWERS_CHECKS } else { 0 }
-    }
-}
 
 /// One check of a worker's own port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,10 +35,10 @@ pub(crate) struct OwnPortCheck {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LaneMessage {
-    /// The sender knows lanes, and asks whether the receiver does.
-    Hello(HelloBody),
-    /// It does.
-    HelloReply(HelloBody),
+    /// The sender tells its number of workers, and asks for the receiver's.
+    Hello { workers: u8 },
+    /// The answer.
+    HelloReply { workers: u8 },
     /// The sender asks for a session for one of its lanes.
     Initiation { lane: u8, handshake: InitiationBytes },
     /// The receiver has made that session, and knows it by this number.
@@ -73,12 +59,11 @@ impl LaneMessage {
         };
         let is_workers = (1..=MAX_LANES).contains(&number);
         let is_lane = usize::from(number) < LANES;
-        let hello = HelloBody { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
         let check = OwnPortCheck { worker: number, number: session };
 
         match kind {
-            HELLO if is_workers => Some(Self::Hello(hello)),
-            HELLO_REPLY if is_workers => Some(Self::HelloReply(hello)),
+            HELLO if is_workers => Some(Self::Hello { workers: number }),
+            HELLO_REPLY if is_workers => Some(Self::HelloReply { workers: number }),
             INITIATION if is_lane => Some(Self::Initiation { lane: number, handshake: *rest.first_chunk()? }),
             RESPONSE if is_lane => Some(Self::Response {
                 lane: number,
@@ -101,8 +86,8 @@ impl LaneMessage {
         };
 
         match self {
-            Self::Hello(hello) => write(HELLO, hello.workers, hello.flags(), &[]),
-            Self::HelloReply(hello) => write(HELLO_REPLY, hello.workers, hello.flags(), &[]),
+            Self::Hello { workers } => write(HELLO, *workers, ANSWERS_CHECKS, &[]),
+            Self::HelloReply { workers } => write(HELLO_REPLY, *workers, ANSWERS_CHECKS, &[]),
             Self::Initiation { lane, handshake } => write(INITIATION, *lane, 0, handshake),
             Self::Response { lane, session, handshake } => write(RESPONSE, *lane, session.get(), handshake),
             Self::Stop => write(STOP, 0, 0, &[]),

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::budget::{SessionBudget, SessionPermit};
 use super::label::{FlowHash, LaneLabel};
-use super::message::{HelloBody, LaneMessage, OwnPortCheck};
+use super::message::{LaneMessage, OwnPortCheck};
 use crate::source_port::PortProof;
 use crate::wireguard::order::SendOrder;
 use crate::wireguard::{InitiationBytes, LaneSession, ResponseBytes};
@@ -123,21 +123,20 @@ pub(crate) struct LaneSender {
     busy_lanes: u64,
     attempts: BTreeMap<u8, PendingSession>,
     sessions: Option<Arc<SendingSessions>>,
-    /// One for each worker here, or none if the peer answers no checks. They outlast the sessions.
+    /// One for each worker here. They outlast the sessions.
     ports: Arc<[WorkerPort]>,
 }
 
 impl LaneSender {
     /// Makes at least one lane for each worker here, and equally many for each worker of the peer.
-    pub(super) fn new(own_workers: u8, peer: HelloBody, now: Instant) -> Self {
-        let ports = if peer.answers_checks { own_workers } else { 0 };
+    pub(super) fn new(own_workers: u8, peer_workers: u8, now: Instant) -> Self {
         Self {
-            lanes: own_workers.next_multiple_of(peer.workers),
+            lanes: own_workers.next_multiple_of(peer_workers),
             usage: RecentUsage::new(now),
             busy_lanes: 0,
             attempts: BTreeMap::new(),
             sessions: None,
-            ports: (0..ports).map(|_| WorkerPort::default()).collect(),
+            ports: (0..own_workers).map(|_| WorkerPort::default()).collect(),
         }
     }
 

@@ -241,7 +241,10 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
 
     pair.sender.open(&confirmation).unwrap();
     let mut straggler = [0; size_of::<LaneDatagram>()];
-    pair.receiver.tunnel.seal(&LaneMessage::Hello(pair.receiver.local.hello()).emit(), &mut straggler).unwrap();
+    pair.receiver
+        .tunnel
+        .seal(&LaneMessage::Hello { workers: pair.receiver.local.workers }.emit(), &mut straggler)
+        .unwrap();
     pair.sender.open(&straggler).unwrap();
     pair.sender.messages(pair.now);
     assert!(pair.sender.tunnel.lanes.sender.is_none());
@@ -295,15 +298,9 @@ fn own_port_carries_packets_only_while_the_peer_confirms_it_and_outlasts_a_rekey
 }
 
 #[test]
-fn release_without_checks_gets_none() {
-    // The hello of 0.4.0.
-    let Some(LaneMessage::Hello(hello)) = LaneMessage::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
-    let mut pair = Pair::new(2, 2);
-    pair.sender.tunnel.lanes.sender = Some(LaneSender::new(2, hello, pair.now));
-    pair.make_busy(0..2);
-
-    let sessions = pair.sender.tunnel.lanes.sender.as_ref().unwrap().sessions(pair.now).unwrap();
-    assert_eq!(sessions.choose_port(1, Some(([192, 0, 2, 2], 9).into()), 5000, pair.now), PortChoice::default());
+fn hello_and_its_reply_say_that_checks_are_answered() {
+    assert_eq!(LaneMessage::Hello { workers: 2 }.emit()[..6], [0x40, 5, 0, 0, 2, 1]);
+    assert_eq!(LaneMessage::HelloReply { workers: 2 }.emit()[..6], [0x40, 6, 0, 0, 2, 1]);
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl Transmitter {
             return SentTotals::NONE;
         };
         let Some(tunnel) = locked.state.tunnel.as_mut() else { return SentTotals::NONE };
-        // An older release may have taken over there during the wait.
+        // Another process may have taken over there during the wait, and its number of workers is not known yet.
         if tunnel.lanes.sender.is_none() {
             lane = None;
         }
