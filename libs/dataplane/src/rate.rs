@@ -51,12 +51,6 @@ pub struct DirectionRate {
 }
 
 impl DirectionRate {
-    /// Whether it limits anything.
-    #[must_use]
-    pub fn is_limit(&self) -> bool {
-        self.bits.is_some() || self.packets.is_some()
-    }
-
     /// The burst in bytes; `None` without a bit rate.
     #[must_use]
     pub fn burst_bytes(&self) -> Option<u64> {

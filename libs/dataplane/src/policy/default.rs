@@ -58,8 +58,6 @@ pub enum DefaultReason {
     DeviceExpired,
     /// The source has an address that a device's definition names, and that this host has not reserved for it.
     DeviceUnreserved,
-    /// The destination's host would have to check a device's requests, and its release knows no devices.
-    DeviceUnknownThere,
     /// The destination is a proxy that has not confirmed the device's current definition; no rule can allow it.
     DeviceUnknownToProxy,
 }
@@ -94,7 +92,6 @@ impl fmt::Display for DefaultReason {
             Self::DeviceUnknownToProxy => "the proxy has not confirmed that it knows the device's networks",
             Self::DeviceExpired => "the device has expired",
             Self::DeviceUnreserved => "a device is defined with this address, but it is not reserved for the device",
-            Self::DeviceUnknownThere => "the destination's host needs release 0.4.0 to check a device's requests",
         })
     }
 }

@@ -59,10 +59,6 @@ pub struct DeviceAccessTable {
     pub proxies: Vec<IpAddr>,
     /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.
     pub confirmed: BTreeMap<SocketAddr, BTreeSet<u64>>,
-    /// The prefixes of the hosts whose release takes a device for a container.
-    pub on_older_hosts: Fib<()>,
-    /// Whether a rule about requests names a device. Those hosts would not enforce it.
-    pub has_request_rules: bool,
     /// Whether this host's DNS server is off, so that another program may have its port.
     pub is_dns_off: bool,
     /// The local addresses that other hosts take for a device's, although a container may have them.
@@ -168,8 +164,6 @@ impl CompiledPolicy {
             Some(reject(DefaultReason::DeviceExpired))
         } else if is_dns && source.is_some_and(|device| device.host_addresses.contains(&tuple.dst)) {
             Some(allow(DefaultReason::DeviceHost))
-        } else if self.devices.has_request_rules && self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
-            Some(reject(DefaultReason::DeviceUnknownThere))
         } else if source.is_some_and(|device| self.is_unknown_to_proxy(device, tuple)) {
             Some(reject(DefaultReason::DeviceUnknownToProxy))
         } else {
@@ -201,10 +195,6 @@ impl CompiledPolicy {
         }
 
         if self.devices.proxies.contains(&tuple.dst) {
-            // The proxy has to keep the device from the sites of other networks.
-            if self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
-                return reject(DefaultReason::DeviceUnknownThere);
-            }
             let is_for_site = tuple.protocol == protocol::TCP && SITE_PORTS.contains(&tuple.dst_port);
             return if is_for_site { allow(DefaultReason::Proxy) } else { reject(DefaultReason::DeviceConfined) };
         }

@@ -124,15 +124,6 @@ fn expired_device_has_no_rights() {
 }
 
 #[test]
-fn older_host_is_closed_where_it_would_have_to_know_the_device() {
-    let mut policy = policy("default members");
-    policy.devices.on_older_hosts = index("10.42.2.0/24");
-    assert!(allows(&policy, LAPTOP, SHOP, 80) && !allows(&policy, LAPTOP, PROXY, 80));
-    policy.devices.has_request_rules = true;
-    assert!(!allows(&policy, LAPTOP, SHOP, 80));
-}
-
-#[test]
 fn only_a_rule_that_holds_for_devices_shadows_one_about_a_device() {
     let warnings = |first: &str| policy(&format!("{first}\nallow tcp from device:laptop to any")).warnings().len();
     assert_eq!(warnings("allow any from any to any"), 0);
