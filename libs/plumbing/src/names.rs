@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use overlay_wire::gossip::names::{is_domain_name, is_label};
+use overlay_wire::gossip::names::is_domain_name;
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
@@ -16,15 +16,22 @@ const VERSION: u32 = 1;
 /// The most names of one endpoint.
 const MAX_NAMES: usize = 16;
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 struct NamesFile {
     version: u32,
-    /// The names without dots, which all releases can publish.
     names: BTreeMap<u64, Vec<String>>,
-    /// All names of the leases that have some with dots.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    servers: BTreeMap<u64, Vec<IpAddr>>,
+}
+
+/// The file as it is read. Up to release 0.6.0, `names` lacks those with dots, and `with_dots` has the whole lists.
+#[derive(Deserialize)]
+struct StoredNames {
+    version: u32,
+    names: BTreeMap<u64, Vec<String>>,
+    #[serde(default)]
     with_dots: BTreeMap<u64, Vec<String>>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     servers: BTreeMap<u64, Vec<IpAddr>>,
 }
 
@@ -53,7 +60,7 @@ impl GivenNames {
     /// The names of a lease, in the order in which they were given. The first is the one to show.
     #[must_use]
     pub fn of(&self, lease: u64) -> &[String] {
-        self.file.with_dots.get(&lease).or(self.file.names.get(&lease)).map_or(&[], Vec::as_slice)
+        self.file.names.get(&lease).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn servers_of(&self, lease: u64) -> &[IpAddr] {
@@ -96,11 +103,7 @@ impl GivenNames {
             return Ok(false);
         }
         let mut next = self.file.clone();
-        next.names.insert(lease, labels.iter().filter(|name| is_label(name)).cloned().collect());
-        next.with_dots.remove(&lease);
-        if next.names[&lease] != labels {
-            next.with_dots.insert(lease, labels);
-        }
+        next.names.insert(lease, labels);
         self.replace(next)?;
         Ok(true)
     }
@@ -115,7 +118,6 @@ impl GivenNames {
         }
         let mut next = self.file.clone();
         next.names.retain(|lease, _| is_live(*lease));
-        next.with_dots.retain(|lease, _| is_live(*lease));
         next.servers.retain(|lease, _| is_live(*lease));
         self.replace(next)
     }
@@ -131,11 +133,14 @@ impl GivenNames {
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<NamesFile, PlumbingError> {
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let file: NamesFile = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
-    if file.version > VERSION {
-        return Err(format(format!("version {} is newer than {VERSION}", file.version)));
+    let stored = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
+    let StoredNames { version, mut names, with_dots, servers } = stored;
+    if version > VERSION {
+        return Err(format(format!("version {version} is newer than {VERSION}")));
     }
-    Ok(file)
+
+    names.extend(with_dots);
+    Ok(NamesFile { version, names, servers })
 }
 
 #[cfg(test)]
@@ -170,6 +175,17 @@ mod tests {
         assert!(names.set(7, &many).is_err() && names.of(7).is_empty());
         std::fs::write(dir.path().join("names.json"), b"{\"version\":2,\"names\":{}}").unwrap();
         assert!(matches!(GivenNames::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+    }
+
+    #[test]
+    fn names_with_dots_that_were_stored_apart_survive_the_next_save() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = r#"{"version":1,"names":{"7":["db"],"8":["web"]},"with_dots":{"7":["db.shop.test","db"]}}"#;
+        std::fs::write(dir.path().join("names.json"), stored).unwrap();
+        GivenNames::open(dir.path()).unwrap().set(9, &list(&["other"])).unwrap();
+
+        let names = GivenNames::open(dir.path()).unwrap();
+        assert_eq!([names.of(7), names.of(8)], [list(&["db.shop.test", "db"]), list(&["web"])]);
     }
 
     #[test]
