@@ -153,9 +153,34 @@ fn part_of(recorded: &RecordingData, (ends, flows): (usize, usize), max_bytes: u
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
     use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedOutcome};
+    use serde_json::Value;
 
     use super::*;
+
+    #[test]
+    fn recording_of_every_release_opens_whole() {
+        let children = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+        let hosts = children(Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures")).flat_map(children);
+        let files: Vec<_> = hosts.filter_map(|host| fs::read(host.join("recording.json")).ok()).collect();
+        assert!(!files.is_empty());
+
+        for bytes in files {
+            let temporary = tempfile::tempdir().unwrap();
+            let directory = StateDir::open(&temporary.path().join("state")).unwrap();
+            directory.replace("recording.json", &bytes).unwrap();
+            let recording = load(&directory, "recording.json").unwrap().unwrap();
+
+            let stored: Value = serde_json::from_slice(&bytes).unwrap();
+            let loaded = serde_json::to_value(recording.recorded()).unwrap();
+            for part in ["coverage", "ends", "flows"] {
+                assert_eq!(loaded[part], stored["recorded"][part], "{part}");
+            }
+        }
+    }
 
     #[test]
     fn parts_fit_their_room_and_add_up_to_the_whole() {

@@ -10,6 +10,7 @@ mod projects;
 mod restart;
 mod returning;
 mod shortcut;
+mod stored_state;
 
 use std::collections::BTreeSet;
 use std::path::Path;
