@@ -23,7 +23,7 @@ pub(super) struct FlowNamer<'a> {
 }
 
 impl FlowNamer<'_> {
-    /// A device has no kind, because a watcher of an older release could not read a new one.
+    /// The kind and name of an address. A device has no kind; its name begins with `device:`.
     pub(super) fn name(&self, address: IpAddr) -> Option<(Option<EndKind>, String)> {
         if let Some(device) = self.shared.snapshot.load().tables.policy.device_name(address) {
             return Some((None, format!("device:{device}")));

@@ -85,10 +85,10 @@ pub struct Lease {
     /// Whether its labels are still pending.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
-    /// The UID of its Kubernetes pod. Leases from older releases have none.
+    /// The UID of its Kubernetes pod, if the engine has passed one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
-    /// The container that gets its addresses back. Leases from older releases have none.
+    /// The container that gets its addresses back, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<AddressAssignee>,
     /// Whether the assignee had these addresses before, and so keeps them even if this attempt to attach it fails.
@@ -220,7 +220,7 @@ impl OwnLabels {
 /// The Kubernetes pod that an endpoint is for, as the container engine has named it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodClaim {
-    /// Its UID, unless an older release made the lease or the engine does not pass it.
+    /// Its UID, if the engine has passed it.
     pub uid: Option<String>,
     /// Its namespace.
     pub namespace: String,

@@ -111,7 +111,7 @@ impl Sysctl {
         if !config.is_node && Path::new(KEPT_FORWARDING).exists() {
             problems.push(problem(
                 ProblemCode::ForwardingKept.name(),
-                "this host still forwards all traffic, as set up by releases up to 0.5.0",
+                "this host still forwards all traffic, as it did before an upgrade",
                 "the upgrade could not tell whether something else relies on that, so neighbours can route through this host",
                 format!("if nothing does, remove {KEPT_FORWARDING} and reboot; otherwise give that file another name"),
             ));

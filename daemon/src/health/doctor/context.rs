@@ -85,8 +85,7 @@ pub struct MachineRecord {
     pub id: String,
     /// Hardware addresses of physical interfaces.
     pub hardware: BTreeSet<Vec<u8>>,
-    /// The identity. Earlier releases did not save it.
-    #[serde(default)]
+    /// The identity, if it was known. A record without one adopts the current identity when it is loaded.
     pub identity: Option<HostId>,
 }
 

@@ -247,7 +247,7 @@ fn machine_is_remembered_anew_with_another_identity_and_hardware_is_accepted_by_
     };
     let first = |now: &MachineRecord| first_machine(state.path(), now).unwrap();
     let made = machine("m1", 1, 1);
-    // The format of earlier releases.
+    // A record without an identity.
     std::fs::write(MachineRecord::path(state.path()), r#"{"id":"m1","hardware":[[1]]}"#).unwrap();
     assert_eq!(first(&made), made);
     assert_eq!(first(&machine("m2", 2, 1)), made, "a clone with its identity");

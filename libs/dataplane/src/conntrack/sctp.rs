@@ -64,7 +64,7 @@ impl SctpTrack {
         bytes
     }
 
-    /// Reads the saved form; `None` for the zeros that release 0.1.0 wrote there.
+    /// Reads the saved form; `None` for a flow that was saved without its state.
     pub(super) fn parse(bytes: &[u8; TCP_BYTES]) -> Option<Self> {
         let [state, a, b, c, d, e, f, g, h, ..] = *bytes;
         let state = [SctpState::Opening, SctpState::Established, SctpState::Closed]

@@ -169,7 +169,7 @@ impl CompiledPolicy {
         let (mut is_open, mut is_named) = (false, false);
         for (position, rule) in source.also_in(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
             let closes = !is_open && refuses_all(rule);
-            // Up to release 0.5.0 a default route closed nothing, and containers that need their names keep them.
+            // A refused default route closes lookups only for containers that need no names.
             let closes_outside = match &rule.to {
                 Selector::Prefix(route) => {
                     closes && route.is_ipv4() == address.is_ipv4() && !address_verdict.may_need_names

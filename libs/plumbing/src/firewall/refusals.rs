@@ -68,7 +68,7 @@ pub(crate) fn blocking_rule_problem(tables: &[NftTable<'_>], config: &PlumbingCo
     None
 }
 
-/// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
+/// Names a chain in which an accept rule for the TUN hides a refusal of the owner's.
 pub(crate) fn bypassed_rule_problem(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
     let is_ours = |rule: &[&str], manager: FirewallManager| {
         // The plugin moves its own rules.

@@ -44,7 +44,7 @@ fn judge(file: &str, text: &str, ours: &str, kernel: impl Fn() -> AbsentDevices)
             inside =
                 matches!(name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge" | "-shortcut"));
         }
-        // Tables of older releases have the first two.
+        // Our tables no longer have the first two, but a file keeps what was saved into it.
         inside
             && (line.contains("[invalid type]")
                 || line.contains(": iface_index")

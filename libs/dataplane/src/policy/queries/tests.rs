@@ -32,7 +32,7 @@ fn container_that_can_reach_nothing_by_an_outside_name_gets_no_answers() {
         (&[ROUTES], true),
         (&[DOMAIN, LAN, CLOSED], true),
         (&[LAN, CLOSED, "deny any from any to domain:*"], true),
-        // These keep the verdicts of release 0.5.0.
+        // These leave lookups open.
         (&["default deny"], false),
         (&[DOMAIN, CLOCK, CLOSED], false),
         (&[LAN, CLOSED], false),
