@@ -46,7 +46,7 @@ impl DaemonClient {
         loop {
             tokio::time::sleep(METRICS_EVERY).await;
             if let Some(metrics) = metrics() {
-                // Other tasks report a daemon that does not answer, and one of an older release has no use for them.
+                // Other tasks report a daemon that does not answer.
                 let _ = self.call(call::kubernetes::Figures(metrics)).await;
             }
         }

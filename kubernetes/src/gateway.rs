@@ -125,7 +125,6 @@ pub(crate) async fn run(common: EnvSettings, stop: impl Future<Output = ()>) -> 
             error = identity.replaced(&secrets) => Err(error),
             failed = serving => failed,
             never = overlay_monitoring::serve(probes, || metrics::page(&controller.state.borrow())) => match never {},
-            never = lease::follow_unelected(&controller, &watcher) => match never {},
             _ = join_all(watching) => Ok(()),
             never = translate_on_change(&controller) => match never {},
             never = resolve_names(&controller) => match never {},

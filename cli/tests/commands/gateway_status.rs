@@ -26,7 +26,7 @@ const PROXIES: &str = "get deployments,services,pods";
 static SPAWNING: Mutex<()> = Mutex::new(());
 
 fn object(kind: &str, name: &str, spec: Value, status: Value) -> Value {
-    let labels = json!({ "overlay/elected": "true", "overlay.internal/proxy": "overlay-ingress" });
+    let labels = json!({ "overlay.internal/proxy": "overlay-ingress" });
     let metadata = json!({ "namespace": "overlay-system", "name": name, "uid": name, "labels": labels });
     json!({ "kind": kind, "metadata": metadata, "spec": spec, "status": status })
 }
@@ -174,13 +174,9 @@ fn proxies_need_an_address_and_a_controller() {
 }
 
 #[test]
-fn faults_of_tenants_under_an_older_controller_are_only_warnings() {
+fn faults_of_tenants_are_only_warnings_without_a_report() {
     let cluster = Cluster::new();
-    let mut old = ready("c1");
-    old["metadata"]["labels"] = json!({});
-    cluster.list("get pods", &[old.clone(), old]);
-    cluster.put("get leases", "");
-    cluster.put("exec c1.error", "unrecognized subcommand");
+    cluster.put("exec c1.error", "pods/exec is forbidden");
 
     let class = |name| object("IngressClass", name, json!({ "controller": "overlay.internal/ingress" }), json!({}));
     cluster.list("get ingressclasses", &["internal", "overlay"].map(class));

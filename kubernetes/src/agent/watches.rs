@@ -69,19 +69,11 @@ async fn follow_cidrs(watcher: &ApiWatcher, state: &AgentState) -> Infallible {
     }
 }
 
-/// The manifest of an older release does not allow this, and Services must work all the same.
 async fn follow_mesh(watcher: &ApiWatcher, namespace: &str, state: &AgentState) -> Infallible {
-    let mut follower = watcher.watch_loop("watch the ConfigMaps of the mesh");
-    let mut on_event = into_store::<ConfigMap>(state, ServiceStore::update_mesh);
     let all =
         ResourceCollection::of::<ConfigMap>().in_namespace(namespace).with_labels(MESH_LABEL).in_pages_of(PAGE_SLICES);
-    loop {
-        let failure = follower.follow(&all, &mut on_event).await;
-        if failure.as_ref().and_then(api::status_code) == Some(403) {
-            state.change(ServiceStore::do_without_mesh);
-        }
-        follower.recover(failure).await;
-    }
+    let on_event = into_store::<ConfigMap>(state, ServiceStore::update_mesh);
+    watcher.watch_loop("watch the ConfigMaps of the mesh").run(all, on_event).await
 }
 
 fn into_store<K: ReduceForTables>(

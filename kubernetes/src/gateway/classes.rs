@@ -1,7 +1,7 @@
 //! The classes of Ingresses, and the proxies that serve each.
 //!
 //! People keep private hosts apart by class, so a class of the chart's values must never fall back to the shared proxies. Its
-//! IngressClass therefore names a controller of its own, which older releases ignore, and which gets no proxies without the values.
+//! IngressClass therefore names a controller of its own, which gets no proxies without the values.
 //!
 //! The values alone suffice to serve a class. Helm deletes the IngressClasses while the controller still runs, and the proxies must
 //! keep their routes then.
@@ -113,8 +113,8 @@ impl<'a> IngressClasses<'a> {
                  add it to the chart's value gateway.classes to give it an address of its own"
             )),
             SHARED_CONTROLLER if is_in_values => Some(format!(
-                "the IngressClass {name} names the controller {SHARED_CONTROLLER}, so release 0.3.0 would serve it \
-                 at the shared address; delete it, and apply the chart again"
+                "the IngressClass {name} names the controller {SHARED_CONTROLLER}, so it would be served at the shared \
+                 address if it left the chart's values; delete it, and apply the chart again"
             )),
             SEPARATE_CONTROLLER if !is_in_values => Some(format!(
                 "the class {name} is not served; add it to the chart's value gateway.classes, or delete it"

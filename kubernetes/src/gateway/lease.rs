@@ -1,13 +1,11 @@
-//! Reads and writes the Lease for the election, and watches for controllers that take no part in it.
+//! Reads and writes the Lease for the election.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
-use kube::api::{PartialObjectMeta, PostParams};
+use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 use overlay_control::api::GATEWAY_CONTROLLER;
 use tokio::time::{sleep, timeout};
@@ -16,12 +14,10 @@ use super::identity::ControllerPod;
 use super::role::{LEASE_DURATION, LeaseRecord, LeaseWrite};
 use super::state::GatewayController;
 use crate::api;
-use crate::watch::{ApiWatcher, CollectionEvent, ResourceCollection};
+use crate::watch::ApiWatcher;
 
 /// The annotation with the address at which the others reach the holder.
 const ADDRESS_ANNOTATION: &str = "overlay/address";
-/// The pods of releases up to 0.3.0, which write without a Lease.
-const UNELECTED_PODS: &str = "app=overlay-gateway,!overlay/elected";
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The time for one read or write. A leader can lose one request and still renew in time.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -126,39 +122,4 @@ fn record(lease: &Lease) -> LeaseRecord {
         address: lease.annotations().get(ADDRESS_ANNOTATION).and_then(|address| address.parse().ok()),
         duration: seconds.map_or(LEASE_DURATION, Duration::from_secs),
     }
-}
-
-/// Follows the pods of older controllers. Such a one would undo each of our writes, and restart the proxies each time.
-pub(super) async fn follow_unelected(controller: &GatewayController, watcher: &ApiWatcher) -> Infallible {
-    let collection = ResourceCollection::of::<Pod>()
-        .in_namespace(&controller.settings.namespace)
-        .with_labels(UNELECTED_PODS)
-        .with_fields("status.phase!=Succeeded,status.phase!=Failed".to_owned())
-        .metadata_only();
-
-    let mut pods = BTreeMap::new();
-    let handle = |event: CollectionEvent<PartialObjectMeta<Pod>>| {
-        let is_complete = !matches!(event, CollectionEvent::Init | CollectionEvent::InitApply(_));
-        match event {
-            CollectionEvent::Init => pods.clear(),
-            CollectionEvent::InitApply(pod) | CollectionEvent::Apply(pod) => {
-                let deleted = pods.entry(pod.name_any()).or_insert_with_key(|pod| {
-                    tracing::info!(pod, "an older controller runs, and this one writes nothing until that has ended");
-                    None
-                });
-                if pod.metadata.deletion_timestamp.is_some() {
-                    deleted.get_or_insert_with(Instant::now);
-                }
-            }
-            CollectionEvent::Delete(pod) => {
-                pods.remove(&pod.name_any());
-            }
-            CollectionEvent::InitDone(_) | CollectionEvent::Bookmark(_) | CollectionEvent::Lost => {}
-        }
-
-        if is_complete {
-            controller.change_role(|role| role.pods_without_election = Some(pods.clone()));
-        }
-    };
-    watcher.watch_loop("watch the controllers' pods").run(collection, handle).await
 }

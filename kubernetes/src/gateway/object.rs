@@ -87,7 +87,7 @@ impl KubeObject<IngressSpec> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StatusAuthor {
     ThisController,
-    /// One that gave no name, like release 0.3.0.
+    /// One that gave no name. Our own statuses can be that old, because an unchanged one is never written again.
     Unnamed,
     Other,
 }

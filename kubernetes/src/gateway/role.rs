@@ -23,8 +23,6 @@ pub(super) use self::silence::SilenceLimit;
 
 /// The silence of the API server after which a controller counts as cut off. It asks for the Lease every second.
 const MAX_API_SILENCE: Duration = Duration::from_secs(4);
-/// The time after which a deleted pod counts as ended: twice its grace period. On a lost node its object stays for ever.
-const POD_ENDS_WITHIN: Duration = Duration::from_secs(10);
 /// The time for which a lagging leader keeps the Lease. Nobody writes meanwhile, so its last writes can finish.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 /// The time that the standby then gets to take the Lease.
@@ -39,8 +37,6 @@ pub(super) struct ControllerRole {
     pub(super) silence: SilenceLimit,
     /// The feeder that the leader has named, for as long as the leader answers.
     pub(super) named_feeder: Option<Feeder>,
-    /// The pods of controllers that know no Lease, each with the time at which its deletion was seen. `None` until they are listed.
-    pub(super) pods_without_election: Option<BTreeMap<String, Option<Instant>>>,
     /// The number of controllers that the chart asks for.
     replicas: u32,
     last_api_response: Option<Instant>,
@@ -143,9 +139,7 @@ impl ControllerRole {
 
     /// A leader that does not feed has stale objects, and hears no proxy's acknowledgement.
     pub(super) fn may_write(&self, now: Instant) -> bool {
-        let has_ended = |deleted: &Option<Instant>| deleted.is_some_and(|deleted| now >= deleted + POD_ENDS_WITHIN);
-        let is_only_writer = self.pods_without_election.as_ref().is_some_and(|pods| pods.values().all(has_ended));
-        is_only_writer && self.election.is_leader(now) && self.feeder(now) == Feeder::Here
+        self.election.is_leader(now) && self.feeder(now) == Feeder::Here
     }
 
     fn is_cut_off(&self, now: Instant) -> bool {

@@ -166,13 +166,9 @@ impl ServiceStore {
         }
     }
 
-    /// Holds the tables back until those are listed, or [`Self::do_without_mesh`] is called.
+    /// Holds the tables back until those are listed.
     pub(crate) fn await_mesh(&mut self) {
         self.awaits_mesh = true;
-    }
-
-    pub(crate) fn do_without_mesh(&mut self) {
-        self.awaits_mesh = false;
     }
 
     /// Applies an update about ServiceCIDRs.

@@ -148,7 +148,7 @@ fn is_passthrough(table: &KeyTable) -> bool {
     table.get("passthrough") == Some(&json!(true))
 }
 
-/// Only a limit that is spread over several rules needs its group, which older proxies cannot read.
+/// Only a limit that is spread over several rules needs its group.
 fn remove_needless_groups(rules: &mut [KeyTable]) {
     let mut by_group: BTreeMap<String, Vec<&mut KeyTable>> = BTreeMap::new();
     let limits = rules.iter_mut().filter_map(|rule| rule.get_mut("rate_limit")?.as_array_mut()).flatten();

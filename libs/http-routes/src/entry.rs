@@ -44,15 +44,12 @@ pub struct RuleEntry {
     /// Whether it only keeps other rules from taking the requests of a refused Ingress.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
-    /// Whether backends get `X-Real-IP` even from a proxy before 0.4.0.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub sends_real_ip: bool,
-    /// The query and fragment of `redirect.path`. Older proxies ignore them here, but would refuse them in the rule.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    /// The query and fragment of `redirect.path`, which 0.6.0's controller sends apart from it.
+    #[serde(skip_serializing)]
     pub redirect_suffix: String,
-    /// The entry that proxies from 0.4.0 on use in place of this one. `SitePlan::parse` puts it there.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub since_0_4: Option<Box<RuleEntry>>,
+    /// The real entry, if this one is a stand-in that 0.6.0's controller has put around it. `SitePlan::parse` unwraps it.
+    #[serde(rename = "since_0_4", skip_serializing)]
+    pub wrapped: Option<Box<RuleEntry>>,
 }
 
 impl RuleEntry {
@@ -64,7 +61,7 @@ impl RuleEntry {
         let mut rule: Rule = read(Value::Object(self.rule.clone()))?;
         self.backends.iter().try_for_each(|backend| backend.header_changes().map(drop))?;
         check_auth(&rule, self.auth.as_ref())?;
-        // The ranges stay in the rule only for older proxies, which require them beside the login.
+        // With `satisfy_any`, a client outside the ranges may still log in.
         if rule.authenticates() && self.login.as_ref().is_some_and(|login| login.satisfy_any.is_some()) {
             rule.sources.clear();
         }

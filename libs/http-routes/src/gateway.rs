@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use self::client_certificates::{
     CLIENT_HEADERS, ClientCertificates, VerifyClient, is_open_over_http, revocation_lists,
 };
-pub use self::rules::{OlderProxies, RouteRule, SiteRules, auth_target, covering_rule};
+pub use self::rules::{RouteRule, SiteRules, auth_target, covering_rule};
 pub use crate::entry::{
     AuthSubrequest, AuthTextPart, BackendTrust, IngressLogin, RouteBackend, RuleEntry, ServiceTls, TlsCredential,
 };
@@ -128,8 +128,8 @@ impl SitePlan {
     pub fn parse(text: &str) -> Result<(Self, Site), ValidationError> {
         let mut plan: Self = serde_json::from_str(text).map_err(|error| ValidationError::new("", error.to_string()))?;
         for entry in &mut plan.entries {
-            if let Some(newer) = entry.since_0_4.take() {
-                *entry = *newer;
+            if let Some(real) = entry.wrapped.take() {
+                *entry = *real;
             }
         }
 
@@ -227,9 +227,31 @@ mod tests {
     }
 
     #[test]
-    fn fragment_of_a_redirect_travels_beside_its_rule() {
-        let (plan, site) = site(false, RegexOrder::Ranked, &[json!({ "redirect": { "path": "/web/#/home" } })]);
-        assert_eq!(plan.entries[0].rule["redirect"]["path"], "/web/");
+    fn redirect_keeps_its_fragment() {
+        let (_, site) = site(false, RegexOrder::Ranked, &[json!({ "redirect": { "path": "/web/#/home" } })]);
         assert_eq!(site.rules[0].to_table()["redirect"]["path"], "/web/#/home");
+    }
+
+    #[test]
+    fn plan_of_0_6_0_gives_its_real_rules() {
+        let recorded: Value = include_str!("../../../tests/fixtures/0a85bc97/gateway-plan.json").parse().unwrap();
+        let parse = |host: &str| SitePlan::parse(&recorded[host].to_string()).unwrap();
+
+        for host in ["certificate.test", "login.test", "password.test", "snippet.test"] {
+            assert_eq!(recorded[host]["entries"][0]["is_refused"], true, "{host} has a stand-in");
+            let (plan, site) = parse(host);
+            let entry = &plan.entries[site.find(&get("/")).unwrap()];
+            assert_eq!((entry.refusal(), entry.backends[0].pool.as_deref()), (None, Some("default/app:80")), "{host}");
+        }
+
+        let rule_for = |host, path| {
+            let (_, site) = parse(host);
+            site.rules[site.find(&get(path)).unwrap()].to_table()
+        };
+        assert_eq!(rule_for("password.test", "/")["basic_auth"], json!(["a:$apr1$s1avf6ge$pF4A6tPX5Ly7Rxm1k/ltq/"]));
+        assert_eq!(rule_for("login.test", "/")["forward_auth"]["path"], "/verify");
+        assert_eq!(rule_for("snippet.test", "/private/a")["respond"]["status"], 403);
+        assert_eq!(rule_for("redirect.test", "/")["redirect"]["path"], "/web/?lang=en#/home");
+        assert!(parse("certificate.test").0.clients.unwrap().is_required());
     }
 }

@@ -14,7 +14,7 @@ pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwa
 /// The statuses to which nginx's `add_header` applies without `always`.
 pub(crate) const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
-/// The further settings of an Ingress's rule. Proxies before 0.4.0 skip them.
+/// The further settings of an Ingress's rule.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NginxExtras {
@@ -41,7 +41,7 @@ pub struct NginxExtras {
     /// The query that the backend gets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query: Option<NewQuery>,
-    /// The value of `X-Forwarded-Prefix`, if it has groups of the rule's `regex`, such as `${1}`. Proxies before 0.5.0 skip it.
+    /// The value of `X-Forwarded-Prefix`, if it has groups of the rule's `regex`, such as `${1}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_prefix: Option<String>,
     /// The key that chooses the instance.
@@ -53,10 +53,10 @@ pub struct NginxExtras {
     /// The status for requests beyond a rate limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limited_status: Option<u16>,
-    /// Whether an upload of unknown length is received whole before the backend gets it. Proxies before 0.6.0 skip it.
+    /// Whether an upload of unknown length is received whole before the backend gets it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub buffers_uploads: bool,
-    /// The client's headers that are passed on. Proxies before 0.6.0 skip it.
+    /// The client's headers that are passed on.
     #[serde(skip_serializing_if = "HeaderNames::is_any")]
     pub header_names: HeaderNames,
 }

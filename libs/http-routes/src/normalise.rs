@@ -15,7 +15,7 @@ use http::{Method, Uri};
 pub(crate) use self::checked::HostForm;
 pub use self::checked::{CheckedRequest, framing};
 pub use crate::headers::{has_token, tokens};
-use crate::headers::{is_proxy_login, remove_connection_headers, remove_where};
+use crate::headers::{is_proxy_login, remove_where};
 use crate::reason::Reason;
 
 /// The most bytes of a path that rules are matched against. In [`request`], the query counts too.
@@ -76,12 +76,6 @@ pub fn for_site(head: &mut Parts) -> Result<CheckedRequest, Reason> {
     checked.require_host()?;
     to_origin_form(&mut head.uri)?;
     Ok(checked)
-}
-
-/// Removes the headers that concern one connection or one proxy only (RFC 9110, sections 7.6.1 and 11.7).
-pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    remove_connection_headers(headers);
-    remove_where(headers, is_proxy_login);
 }
 
 /// Refuses lower-case letters, because only some servers take `delete` for `DELETE`.

@@ -37,12 +37,6 @@ pub struct HtpasswdUser {
 }
 
 impl HtpasswdUser {
-    /// Whether its hash is bcrypt, the only kind that releases before 0.4.0 read.
-    #[must_use]
-    pub fn is_bcrypt(&self) -> bool {
-        PasswordHash::parse(&self.hash) == Ok(PasswordHash::Bcrypt)
-    }
-
     /// Whether guesses can be tried against its hash very quickly.
     #[must_use]
     pub fn has_weak_hash(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Reads a definition out of the text that a daemon makes for itself and for 0.3.0 at once.
+//! Reads a definition out of the placeholder in which 0.6.0's daemon sends it, and in which a proxy may have saved it.
 
 use overlay_wire::gossip::sites::SitesEntryKind;
 use serde::de::IgnoredAny;

@@ -221,7 +221,7 @@ impl BackendTls {
 struct RawBackendTls {
     name: Option<HostName>,
     ca: Option<CertificateList>,
-    /// Left out unless it is false, because older releases do not know it.
+    /// Left out unless it is false.
     #[serde(skip_serializing_if = "Option::is_none")]
     verify: Option<bool>,
 }

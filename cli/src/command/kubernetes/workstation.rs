@@ -95,11 +95,7 @@ impl RemoteCluster {
         }
         let node = node.as_deref().or(self.pods.first_node()).unwrap_or_default();
         output.remark(&format!("asking the node {node}"));
-        // Older releases lack `kubernetes trace`.
-        let mut args = own_args();
-        let command = args.iter().position(|word| !word.starts_with('-'));
-        command.filter(|at| args[*at] == "kubernetes").map(|at| args.remove(at));
-        self.run_on(node, &args)
+        self.run_on(node, &own_args())
     }
 
     /// Lists the flows of all nodes, or of the chosen one.
@@ -257,7 +253,7 @@ mod tests {
 
     #[test]
     fn options_that_choose_the_node_are_not_passed_on() {
-        let args = "-j trace --context=a=b shop/web --kubeconfig /k shop/db --dport=80 --node n1".split(' ');
-        assert_eq!(without_options(args.map(str::to_owned)).join(" "), "-j trace shop/web shop/db --dport=80");
+        let args = "-j trace --context=a=b shop/web --kubeconfig /k shop/db --port=80 --node n1".split(' ');
+        assert_eq!(without_options(args.map(str::to_owned)).join(" "), "-j trace shop/web shop/db --port=80");
     }
 }

@@ -4,7 +4,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* Not empty if the overlay is the cluster's network. Values kept from an older release have no key `network`. */}}
+{{- /* Not empty if the overlay is the cluster's network. Values that `--reuse-values` has kept may have no key `network`. */}}
 {{- define "overlay.hasNetwork" -}}
 {{- if ne (toString (.Values.network).enabled) "false" }}true{{ end }}
 {{- end }}

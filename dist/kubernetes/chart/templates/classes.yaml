@@ -17,7 +17,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* Release 0.3.0 made an IngressClass the owner of the shared proxies. Until a controller has undone that, they would be deleted with it. */}}
+{{- /* An IngressClass may still own the shared proxies. Until a controller has undone that, they would be deleted with it. */}}
 {{- $owners := list }}
 {{- range $kind, $version := dict "Service" "v1" "Deployment" "apps/v1" }}
 {{- range dig "metadata" "ownerReferences" list (lookup $version $kind "overlay-system" "overlay-ingress") }}

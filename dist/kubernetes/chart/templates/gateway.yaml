@@ -51,7 +51,7 @@ metadata: { name: overlay-gateway, namespace: overlay-system }
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay-gateway], verbs: [get, update] }
-  # The leader waits for the end of controllers that know no Lease.
+  # A controller of 0.6.0 writes nothing until it has listed these, and seen the label overlay/elected on each controller.
   - { apiGroups: [""], resources: [pods], verbs: [list, watch] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-gateway], verbs: [get, update] }
   {{- if .Values.mesh.enabled }}
@@ -88,6 +88,7 @@ spec:
   minReadySeconds: 3
   template:
     metadata:
+      # A controller of 0.6.0 stops writing while another lacks overlay/elected.
       labels: { app: overlay-gateway, overlay/elected: "true" }
     spec:
       serviceAccountName: overlay-gateway

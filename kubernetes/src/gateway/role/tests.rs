@@ -15,7 +15,6 @@ fn address(pod: usize) -> SocketAddr {
 
 fn started(pod: usize) -> ControllerRole {
     let mut role = ControllerRole::new(PODS[pod].to_owned(), 2);
-    role.pods_without_election = Some(BTreeMap::new());
     role.progress.handle_event("slices", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
     role.progress.handle_event("routes", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
     role
@@ -146,21 +145,6 @@ fn deleted_lease_is_made_again_by_its_holder() {
     world.lease = None;
     world.run(3, &[1, 0]);
     assert_eq!(world.lease.unwrap().holder.unwrap(), PODS[0]);
-}
-
-#[test]
-fn leader_waits_for_the_end_of_an_older_controller() {
-    let mut world = World::new();
-    for unelected in [None, Some([("old".to_owned(), None)].into())] {
-        world.pods[0].pods_without_election = unelected;
-        world.run(60, &[0]);
-        assert_eq!(world.writers(), [false, false]);
-    }
-
-    world.pods[0].pods_without_election = Some([("on-a-lost-node".to_owned(), Some(world.now))].into());
-    assert_eq!(world.writers(), [false, false]);
-    world.run(10, &[0]);
-    assert_eq!(world.writers(), [true, false]);
 }
 
 #[test]

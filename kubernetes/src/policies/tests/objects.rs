@@ -209,7 +209,7 @@ fn limit_on_requests_is_read_stored_and_counted() {
         (&json!({"requests": ["GET,HEAD /items", "any"]}), 3, vec![])
     );
     let (plain, ..) = annotated(&json!({HTTP_AUDIT_ANNOTATION: "true"}), &ports);
-    assert_eq!(json!(plain).get("http"), None, "the form of release 0.2.0");
+    assert_eq!(json!(plain).get("http"), None);
     for policy in [&policy, &plain] {
         assert_eq!(&serde_json::from_value::<KubernetesPolicy>(json!(policy)).unwrap(), policy);
     }

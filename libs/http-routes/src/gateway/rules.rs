@@ -2,13 +2,11 @@
 
 use std::sync::{Arc, OnceLock};
 
-use serde_json::Value;
-
 use super::{ClientCertificates, IngressLogin, RouteBackend, RuleEntry, SitePlan};
 use crate::entry::check_auth;
 use crate::matching::RegexOrder;
 use crate::nginx::NginxExtras;
-use crate::rule::{HtpasswdUser, Rule, RuleLimits};
+use crate::rule::{Rule, RuleLimits};
 use crate::values::{AnchoredRegex, RuleTarget, ValidationError};
 
 /// The longest start of an invalid path that [`covering_rule`] matches on.
@@ -35,24 +33,6 @@ pub struct RouteRule {
     pub closed_because: String,
     /// Whether it only keeps other rules from taking the requests of a refused Ingress.
     pub is_refused: bool,
-    /// Whether backends get `X-Real-IP` even from a proxy before 0.4.0.
-    pub sends_real_ip: bool,
-    /// Its treatment by proxies before 0.4.0, which the controller feeds during an upgrade.
-    pub older_proxies: OlderProxies,
-}
-
-/// The form in which proxies before 0.4.0 get a rule.
-///
-/// They skip unknown fields of an [`RuleEntry`], which would drop a guard. An unknown key of a [`Rule`] costs them the whole site.
-#[derive(Debug, Clone, Default)]
-pub enum OlderProxies {
-    /// They get the rule itself.
-    #[default]
-    Serve,
-    /// They answer its requests with 503.
-    Refuse,
-    /// They get these keys in place of [`RouteRule::rule`], with the same conditions and backends.
-    ServeAs(Box<Rule>),
 }
 
 impl RouteRule {
@@ -78,37 +58,8 @@ impl RouteRule {
     }
 
     fn to_entry(&self) -> RuleEntry {
-        let has_newer_hash = !self.rule.basic_auth.iter().all(HtpasswdUser::is_bcrypt);
-        self.entry_for(if has_newer_hash { &OlderProxies::Refuse } else { &self.older_proxies })
-    }
-
-    fn entry_for(&self, older_proxies: &OlderProxies) -> RuleEntry {
-        let entry = self.entry_with(&self.rule);
-        let with_conditions = |keys: Rule| keys.with_match_of(self.rule.clone());
-        let older = match older_proxies {
-            OlderProxies::Serve => return entry,
-            OlderProxies::Refuse => RuleEntry {
-                rule: with_conditions(Rule::default()).to_table(),
-                is_refused: true,
-                ..RuleEntry::default()
-            },
-            OlderProxies::ServeAs(keys) => self.entry_with(&with_conditions(Rule::clone(keys))),
-        };
-        RuleEntry { since_0_4: Some(entry.into()), ..older }
-    }
-
-    fn entry_with(&self, rule: &Rule) -> RuleEntry {
-        let mut rule = rule.to_table();
-        let mut redirect_suffix = String::new();
-        if let Some(Value::String(path)) = rule.get_mut("redirect").and_then(|redirect| redirect.get_mut("path"))
-            && let Some(start) = path.find(['?', '#'])
-        {
-            redirect_suffix = path.split_off(start);
-        }
-
         RuleEntry {
-            rule,
-            redirect_suffix,
+            rule: self.rule.to_table(),
             backends: self.backends.clone(),
             mirrors: self.mirrors.clone(),
             auth: self.auth.as_deref().cloned(),
@@ -117,8 +68,7 @@ impl RouteRule {
             nginx: self.nginx.clone(),
             closed_because: self.closed_because.clone(),
             is_refused: self.is_refused,
-            sends_real_ip: self.sends_real_ip,
-            since_0_4: None,
+            ..RuleEntry::default()
         }
     }
 }
@@ -186,17 +136,11 @@ impl SiteRules {
     /// The text for a proxy, which [`SitePlan::parse`] reads.
     pub fn text(&self) -> &str {
         self.text.get_or_init(|| {
-            let entries = self.rules().map(|rule| self.entry(rule)).collect();
+            let entries = self.rules().map(RouteRule::to_entry).collect();
             let clients = self.clients.clone();
             let plan = SitePlan { falls_through: self.falls_through, order: self.order, entries, clients };
             serde_json::to_string(&plan).expect("all keys are strings")
         })
-    }
-
-    /// Older proxies ask for no client certificate, so they serve only certificate authorities there.
-    fn entry(&self, rule: &RouteRule) -> RuleEntry {
-        let is_challenge = rule.login.as_ref().is_some_and(|login| login.is_challenge);
-        if self.clients.is_some() && !is_challenge { rule.entry_for(&OlderProxies::Refuse) } else { rule.to_entry() }
     }
 
     fn rules(&self) -> impl Iterator<Item = &RouteRule> {

@@ -21,7 +21,7 @@ pub struct RuleLimits {
 }
 
 impl RuleLimits {
-    /// The limits of sites. Every host checks a site for itself, so older hosts would refuse one that goes beyond these.
+    /// The limits of sites. Every host checks a site for itself, so all hosts must agree on these.
     pub const SITE: Self =
         Self { max_retries: 5, redirect_statuses: &[301, 302, 303, 307, 308], likely_mistakes: LintPolicy::Refuse };
 

@@ -1,7 +1,7 @@
 //! Writes a rule and its values in the form from which they are parsed.
 //!
-//! A proxy refuses keys that it does not know. Keys with their default value are left out, so an older proxy reads every rule that uses
-//! no newer key.
+//! A proxy refuses keys that it does not know. Keys with their default value are left out, so a new key affects only the rules that
+//! use it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};

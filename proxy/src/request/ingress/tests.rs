@@ -143,9 +143,8 @@ impl Class {
         assert_eq!(self.proxy.update_gateway(GatewayUpdate { settings, ..GatewayUpdate::default() }).first(), None);
     }
 
-    /// The first rule of a host, as a proxy before 0.4.0 reads it.
-    fn older_entry(&self, host: &str) -> RuleEntry {
-        let mut plan: SitePlan = serde_json::from_str(self.translation.plan.sites["https"][host].text()).unwrap();
+    fn first_entry(&self, host: &str) -> RuleEntry {
+        let (mut plan, _) = SitePlan::parse(self.translation.plan.sites["https"][host].text()).unwrap();
         plan.entries.remove(0)
     }
 

@@ -25,7 +25,7 @@ pub(super) fn delete(kubectl: &Kubectl) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Release 0.3.0 did not sign a status, so a balancer's address counts too.
+/// A status that was written long ago may not name its manager, so a balancer's address counts too.
 fn has_our_address(ingress: &Value, services: &[Value]) -> bool {
     let Some(shown) = addresses(ingress).next() else { return false };
     let is_signed =

@@ -144,7 +144,7 @@ impl ClusterSelftest {
     fn cause(&self, node: &str, packet: Option<PodPacket>) -> Option<(String, Option<String>)> {
         let trace = packet.and_then(|(to, protocol, size)| {
             let from = self.addresses.get(node)?.iter().find(|own| own.is_ipv4() == to.is_ipv4())?;
-            let args = format!("trace {from} {to} --protocol {protocol} --dport {OPEN_PORT} --size {size}");
+            let args = format!("trace {from} {to} --protocol {protocol} --port {OPEN_PORT} --size {size}");
             self.ask::<Trace>(node, &args.split(' ').collect::<Vec<_>>()).ok()
         });
         if let Some(step) = trace.iter().flat_map(|trace| &trace.steps).find(|step| step.outcome != TraceOutcome::Pass)

@@ -290,7 +290,7 @@ impl<'a> HostBuilder<'a> {
         }
 
         let server = self.server.clone().unwrap_or_default();
-        let layout = HostLayout { blocks, matching: self.matching, server, has_own_server_snippet: oldest.is_some() };
+        let layout = HostLayout { blocks, matching: self.matching, server };
         self.warnings.extend(layout.warnings());
         layout
     }
@@ -372,7 +372,6 @@ impl<'a> HostBuilder<'a> {
         let condition = Rule { name: Some(main.rule_name()), ..self.accept(main, main.path.condition(self.matching))? };
         let mut route = RouteRule {
             limit_owners: vec![format!("Ingress {}", main.object.key); settings.rule.rate_limit.len()],
-            sends_real_ip: true,
             ..RouteRule::new(settings.rule.clone().with_match_of(condition))
         };
 

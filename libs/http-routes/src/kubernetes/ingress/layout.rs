@@ -10,7 +10,7 @@ use super::settings::IngressSettings;
 use super::snippet::{OverrideAction, OverridePrecedence, PathOverlap, PathOverride, Snippet, fixed_value};
 use super::verdict::IngressWarning;
 use crate::forwarded;
-use crate::gateway::{ANY_HOST, OlderProxies, RouteRule};
+use crate::gateway::{ANY_HOST, RouteRule};
 use crate::kubernetes::ObjectKey;
 use crate::kubernetes::service::PortRef;
 use crate::matching::fits_path;
@@ -39,8 +39,6 @@ pub(super) struct HostLayout<'a> {
     pub(super) matching: PathMatching,
     /// The server snippets of the class and of all its Ingresses.
     pub(super) server: Snippet,
-    /// Whether one of those is an Ingress's own, for which earlier releases refused the whole host.
-    pub(super) has_own_server_snippet: bool,
 }
 
 impl HostLayout<'_> {
@@ -365,12 +363,6 @@ impl HostLayout<'_> {
             }
         }
 
-        let needs_current_proxy = block.settings.needs_current_proxy
-            || self.has_own_server_snippet && !block.path.is_challenge()
-            || !extras.input_headers.is_empty();
-        if route.rule.respond.is_some() || forwards && needs_current_proxy {
-            route.older_proxies = OlderProxies::Refuse;
-        }
         RouteRule { nginx: Some(extras.into()), ..route }
     }
 }
@@ -417,7 +409,7 @@ fn in_order(path_overrides: &[PathOverride]) -> Vec<&PathOverride> {
     ordered
 }
 
-/// The rule itself sets or removes the header, so no client's value passes in a trailer or through an older proxy.
+/// The rule itself sets or removes the header, so no client's value passes in a trailer.
 fn add_request_header(edit: &HeaderEdit, changes: &mut HeaderChanges, extras: &mut NginxExtras) {
     let name = edit.name.clone();
     changes.set.remove(&name);

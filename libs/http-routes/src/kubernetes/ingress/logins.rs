@@ -38,10 +38,6 @@ impl LoginSettings {
         matches!(self.passwords, Some(BasicAuthSettings { format: UserFormat::Map, .. }))
     }
 
-    /// Whether the keys of a rule cannot express them.
-    pub(crate) fn exceed_rules(&self) -> bool {
-        self.clients.is_some() || self.service.as_ref().is_some_and(|service| service.is_customised)
-    }
 }
 
 /// The name of a Secret or a ConfigMap, with or without its namespace.
@@ -104,8 +100,6 @@ pub(crate) struct AuthUrlService {
     pub(crate) snippet: String,
     /// The ConfigMap with further headers for the service.
     pub(crate) header_map: Option<AnnotationRef>,
-    /// Whether the service or the backend could decide differently with `rule` alone.
-    pub(crate) is_customised: bool,
 }
 
 impl AuthUrlService {

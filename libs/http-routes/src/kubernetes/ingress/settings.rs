@@ -31,8 +31,6 @@ pub(crate) struct IngressSettings {
     pub(crate) custom_headers: Option<String>,
     /// The text of its own `server-snippet`.
     pub(crate) server_snippet: Option<String>,
-    /// Whether proxies before 0.4.0 would serve it wrongly.
-    pub(crate) needs_current_proxy: bool,
     /// Further names of its host.
     pub(crate) aliases: Vec<String>,
     /// The status of redirects to HTTPS, and to or from `www.`.

@@ -247,10 +247,3 @@ async fn demand_that_cannot_be_met_closes_its_paths() {
     assert_eq!(class.https("web/a", &[]).await.verdict(), BAD);
     assert_eq!(class.https("any.test/", &[]).await.status(), 503);
 }
-
-#[tokio::test(start_paused = true)]
-async fn older_proxy_refuses_the_other_ingresses_of_the_host_too() {
-    let class = trusting(&issue("ca", None), &[ingress("web/", &[SECRET]), ingress("web/other", &[])]);
-    let entry = class.older_entry("web");
-    assert_eq!((entry.rule["path"].as_str(), entry.is_refused), (Some("/other"), true));
-}

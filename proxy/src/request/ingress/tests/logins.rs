@@ -252,22 +252,6 @@ async fn satisfy_any_needs_one_guard_and_all_needs_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_proxy_keeps_the_logins_that_it_knows_and_refuses_the_others() {
-    let sign_in = ("auth-signin", "https://$host/in?rd=$unknown");
-    let known = ingress("a.test/", &[SERVICE, sign_in, ("satisfy", "any"), ("whitelist-source-range", "10.0.0.0/8")]);
-    let rule = Class::plain(&[known]).older_entry("a.test").rule;
-    assert_eq!(rule["forward_auth"], json!({ "to": "auth", "path": "/verify", "sign_in": "/in?rd=" }));
-    assert_eq!(rule["sources"], json!(["10.0.0.0/8"]));
-
-    for newer in
-        [[BASIC, USERS], [SERVICE, ("auth-method", "POST")], [SERVICE, ("auth-snippet", "proxy_set_header A b;")]]
-    {
-        let entry = protected(&newer).older_entry("a.test");
-        assert!(entry.is_refused && entry.backends.is_empty() && !entry.rule.contains_key("basic_auth"), "{newer:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn other_spelling_does_not_get_a_weaker_login() {
     let by_name = ("auth-snippet", "proxy_set_header X-App $ingress_name;");
     for (root, admin, status) in [
@@ -321,7 +305,7 @@ async fn certificate_of_a_service_is_verified_unless_its_owner_says_otherwise() 
     ] {
         let settings = json!({ "annotations": Value::from_iter(defaults.iter().copied()) });
         let class = Class::new(settings, &[ingress("a.test/", own)]);
-        let tls = class.older_entry("a.test").auth.unwrap().tls.unwrap();
+        let tls = class.first_entry("a.test").auth.unwrap().tls.unwrap();
         assert_eq!((tls.trust, class.verdict("a.test/").fidelity()), (trust, fidelity), "{defaults:?} {own:?}");
     }
 }

@@ -122,26 +122,6 @@ async fn any_other_snippet_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_proxy_refuses_a_host_with_a_closed_path_and_serves_the_others() {
-    let class = Class::new(
-        json!({ "annotations": { "hsts": true, "request-headers": "X-User: $cookie_user" } }),
-        &[
-            ingress("a.test/", &[]),
-            ingress("a.test/b", &[("server-snippet", "location /x { deny all; }")]),
-            ingress("b.test/", &[("upstream-vhost", "s3.test:9000")]),
-        ],
-    );
-    let entries = |host: &str| {
-        let site: Value = class.translation.plan.sites["http"][host].text().parse().unwrap();
-        site["entries"].as_array().unwrap().clone()
-    };
-
-    assert!(entries("a.test").iter().all(|entry| entry["is_refused"] == true && entry["rule"]["respond"].is_null()));
-    let rule = &entries("b.test")[0]["rule"];
-    assert_eq!([&rule["rewrite"]["host"], &rule["request_headers"]["remove"][0]], ["s3.test", "x-user"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn custom_headers_come_only_from_the_own_namespace() {
     for (reference, value, fidelity) in
         [("default/a", "a", IngressFidelity::Same), ("other/a", "", IngressFidelity::Different)]

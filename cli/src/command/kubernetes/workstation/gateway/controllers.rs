@@ -12,8 +12,6 @@ use super::state::{ControllerObjects, ObservedGateway};
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{NAMESPACE, name, text};
 
-/// The label of the pods that take part in the election. Those of 0.3.0 do not.
-const ELECTED_LABEL: &str = "overlay/elected";
 /// Four times the Lease's duration, because this machine's clock may differ from the holder's.
 const MAX_LEASE_AGE: Duration = Duration::from_secs(60);
 
@@ -62,8 +60,7 @@ pub(super) fn examine(state: &ObservedGateway, findings: &mut GatewayFindings) -
         findings.problem("ROLLOUT_STUCK", "the rollout of the controllers is stuck; the old pods carry on", cause);
     }
 
-    let has_election = ready > 0 && workload.ready_pods().all(|pod| pod["metadata"]["labels"][ELECTED_LABEL] == "true");
-    let leader = if has_election { leader(state, objects, findings) } else { None };
+    let leader = if ready > 0 { leader(state, objects, findings) } else { None };
     Some(ControllerSummary { ready, wanted, leader })
 }
 

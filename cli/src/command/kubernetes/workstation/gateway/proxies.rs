@@ -137,7 +137,7 @@ fn see_controller() -> String {
     format!("the leading controller creates it; see `kubectl -n {NAMESPACE} logs -l app={GATEWAY_CONTROLLER}`")
 }
 
-/// A class does not own its proxies, so that they outlast it. Those of 0.3.0 lack its annotation.
+/// A class does not own its proxies, so that they outlast it. Without an annotation, they are those of the shared class.
 fn owner(deployment: &Value) -> String {
     let metadata = &deployment["metadata"];
     match list(&metadata["ownerReferences"]).iter().find(|owner| owner["kind"] == "Gateway") {

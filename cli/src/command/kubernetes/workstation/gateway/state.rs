@@ -91,7 +91,7 @@ impl ControllerObjects {
         let pod =
             self.best_pod().ok_or_else(|| FaultCause::new("no controller is ready", "run this again once one is"))?;
         let no_report = |why: &str| {
-            let next = format!("this needs the chart 0.4.0 or later, and `kubectl exec` in the namespace {NAMESPACE}");
+            let next = format!("this needs `kubectl exec` in the namespace {NAMESPACE}");
             FaultCause::new(format!("the controller {pod} gave no report: {why}"), next)
         };
 

@@ -108,7 +108,7 @@ fn check_classes(kubectl: &Kubectl, findings: &mut GatewayFindings) -> Result<()
 
     if sharing.len() > 1 {
         let why = "the same proxies serve them, so a private Ingress answers at the public address too";
-        let next = "add each to the chart's value gateway.classes, which exists from 0.4.0 on";
+        let next = "add each to the chart's value gateway.classes";
         let what = format!("the IngressClasses {} share an address", some_of(&sharing));
         findings.warning("INGRESS_CLASS", &what, FaultCause::new(why, next));
     }

@@ -36,7 +36,6 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSett
     if logins.passwords.is_some() && !logins.service.as_ref().is_some_and(|service| service.sets(&authorization)) {
         settings.rule.request_headers.get_or_insert_default().remove.push(authorization);
     }
-    settings.needs_current_proxy |= logins.exceed_rules();
     settings.logins = logins;
 }
 

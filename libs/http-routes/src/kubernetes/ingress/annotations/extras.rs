@@ -1,6 +1,6 @@
 //! The annotations for HTTPS, the backend's host, the choice of a pod, and the names of hosts.
 //!
-//! Earlier releases served Ingresses without reading most of them, so a bad value gets only a warning.
+//! For most of them, a bad value gets only a warning, and the Ingress is served without it.
 
 use http::uri::Authority;
 
@@ -151,12 +151,11 @@ fn upstream_host(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettin
     let is_host = |text: &NginxText| Authority::try_from(text.expand(|_, sample| sample.push(b'1'))).is_ok();
     let parse = |value| NginxText::parse(value).ok().filter(is_host);
 
-    // Older proxies know only a fixed name without a port.
+    // A fixed name still applies if the rest of the value is not valid.
     if let Ok(name) = HostName::try_from(written.split(':').next().unwrap_or_default().to_owned()) {
         settings.rule.rewrite.get_or_insert_default().host = Some(name);
         settings.extras.host = reader.parsed_or_ignored(NAME, EXPECTED, parse);
     } else {
-        settings.needs_current_proxy = true;
         settings.extras.host =
             reader.accept(parse(written).ok_or_else(|| IngressRefusal::malformed(NAME, written, EXPECTED)));
     }

@@ -42,7 +42,6 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSett
             }
         }
 
-        settings.needs_current_proxy |= own.is_some();
         if scope == SnippetScope::Server {
             settings.server_snippet = own.map(str::to_owned);
         }

@@ -16,7 +16,6 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSett
             settings.rule.redirect = redirect.map(Box::new);
         }
     } else if let Some((path, query)) = reader.parsed(NAME, "a path in which only $1 to $9 are variables", rewrite) {
-        settings.needs_current_proxy |= query.is_some();
         settings.rewrite_target = Some(path);
         settings.extras.query = query;
     }

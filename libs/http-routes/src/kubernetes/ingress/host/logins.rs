@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::{HostBuilder, IngressLocation};
 use crate::gateway::{
-    ANY_HOST, AuthSubrequest, BackendTrust, ClientCertificates, IngressLogin, OlderProxies, RouteBackend, RouteRule,
+    ANY_HOST, AuthSubrequest, BackendTrust, ClientCertificates, IngressLogin, RouteBackend, RouteRule,
     ServiceTls,
 };
 use crate::kubernetes::ingress::annotations::auth::snippet::set_header;
@@ -62,11 +62,6 @@ impl<'a> HostBuilder<'a> {
         route.rule.basic_auth = users?.unwrap_or_default();
         route.rule.forward_auth = logins.service.as_ref().map(|service| service.rule.clone().into());
         route.auth = backend?.map(Box::new);
-
-        let serving = logins.service.as_ref().and_then(|service| self.serving_location(main, service));
-        if serving.is_some_and(|serving| serving.ingress.settings.needs_current_proxy) {
-            route.older_proxies = OlderProxies::Refuse;
-        }
         fits_host
     }
 

@@ -80,7 +80,6 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>) -> Option<AuthUrlService> 
         verify,
         path: url.path().to_owned(),
         rule: reader.accept(forward_auth(&target, &copied_headers, plain_sign_in))?,
-        is_customised: header_map.is_some() || is_customised(&subrequest),
         subrequest,
         snippet: snippet.to_owned(),
         header_map,
@@ -126,14 +125,6 @@ fn subrequest(reader: &mut AnnotationReader<'_>, captures: &mut AuthCaptures) ->
     subrequest
 }
 
-fn is_customised(subrequest: &AuthSubrequest) -> bool {
-    subrequest.method.as_ref().is_some_and(|method| method.0 != http::Method::GET)
-        || subrequest.target.is_some()
-        || subrequest.host.is_some()
-        || subrequest.headers.len() > USUAL_HEADERS.len()
-        || !subrequest.identity.is_empty()
-}
-
 fn method(value: &str) -> Option<Method> {
     let is_known = matches!(value, "GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS");
     value.parse().ok().filter(|_| is_known).map(Method)
@@ -176,7 +167,7 @@ fn auth_url(value: &str) -> Option<Uri> {
     (is_valid_host && matches!(url.scheme_str(), Some("http" | "https"))).then_some(url)
 }
 
-/// Sets the sign-in URL. It returns the nearest value for a rule's `sign_in`, which older proxies use.
+/// Sets the sign-in URL. It returns the nearest value for a rule's `sign_in`, which applies if the URL has unknown variables.
 fn sign_in(
     reader: &mut AnnotationReader<'_>,
     captures: &AuthCaptures,
