@@ -26,11 +26,10 @@ const MAX_PROBES: usize = 3;
 pub(super) struct DefinitionsHash(pub(super) u64);
 
 /// The inputs of an order that the administrator can change.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct OrderInputs {
     pub(super) definitions: DefinitionsHash,
-    /// Empty for the inner authority, and in the files of 0.3.0.
+    /// Empty for the inner authority, and if it is not known.
     pub(super) directory: String,
     pub(super) credentials: u64,
 }
@@ -52,7 +51,7 @@ pub(super) enum WildcardFallback {
 }
 
 /// The last failure for a name. Times are Unix times.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 pub(super) struct OrderFailure {
     /// The number of consecutive failures.
     pub(super) count: u32,
@@ -61,11 +60,37 @@ pub(super) struct OrderFailure {
     at_ms: u64,
     #[serde(flatten)]
     circumstances: OrderInputs,
-    #[serde(default)]
     pub(super) kind: ErrorKind,
     pub(super) advice: Option<String>,
+    fallback: WildcardFallback,
+}
+
+/// An [`OrderFailure`] as the file has it. An old file may lack the fields that have a default.
+#[derive(Deserialize)]
+struct SavedFailure {
+    count: u32,
+    until_ms: u64,
+    why: String,
+    at_ms: u64,
+    #[serde(default)]
+    definitions: DefinitionsHash,
+    #[serde(default)]
+    directory: String,
+    #[serde(default)]
+    credentials: u64,
+    #[serde(default)]
+    kind: ErrorKind,
+    advice: Option<String>,
     #[serde(default)]
     fallback: WildcardFallback,
+}
+
+impl From<SavedFailure> for OrderFailure {
+    fn from(saved: SavedFailure) -> Self {
+        let SavedFailure { count, until_ms, why, at_ms, definitions, directory, credentials, kind, advice, fallback } = saved;
+        let circumstances = OrderInputs { definitions, directory, credentials };
+        Self { count, until_ms, why, at_ms, circumstances, kind, advice, fallback }
+    }
 }
 
 pub(super) struct OrderBackoff {
@@ -75,7 +100,8 @@ pub(super) struct OrderBackoff {
 
 impl OrderBackoff {
     pub(super) fn load(storage: StateDirectory) -> Self {
-        let failures = storage.load(FILE).unwrap_or_default();
+        let saved: BTreeMap<String, SavedFailure> = storage.load(FILE).unwrap_or_default();
+        let failures = saved.into_iter().map(|(name, failure)| (name, failure.into())).collect();
         Self { storage, failures }
     }
 

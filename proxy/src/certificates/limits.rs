@@ -128,7 +128,7 @@ impl OrderLimit {
     }
 }
 
-/// No site has such a name. A scope of its own would be unreadable to older peers.
+/// No site has such a name. A scope of its own would be unreadable to peers that run 0.6.0.
 fn record_scope(record: &str) -> String {
     format!("TXT {record}")
 }

@@ -61,7 +61,7 @@ pub(super) struct PeerRequest {
     /// The response to a challenge, which the peer must give if the authority asks there.
     #[serde(rename = "proof")]
     pub(super) challenge: Option<ChallengeResponse>,
-    /// The directory from which the caller is about to order. 0.3.0 sends none.
+    /// The directory from which the caller is about to order, if it is.
     pub(super) directory: Option<String>,
     /// New limits, which the peer must obey too.
     pub(super) limits: Vec<OrderLimit>,
@@ -110,17 +110,13 @@ pub(super) fn respond(mut request: PeerRequest, store: &CertificateStore) -> Pee
 
 /// Whether a peer should leave the order for a name to this host.
 fn is_taken(name: &str, directory: Option<&str>, store: &CertificateStore) -> bool {
-    let waits: Vec<OrderLimit> = store.limits.lock().relevant_to(name);
-
-    // 0.3.0 knows no limits, but it waits for an order.
-    let must_wait = directory.is_none() && waits.iter().any(|limit| !matches!(limit.scope, LimitScope::Spent { .. }));
     let is_collecting = store.journal.lock().open_orders(name).any(|order| {
         let is_recent =
             matches!(order.stage, OrderStage::Finalizing { since_ms } if unix_ms() < since_ms + COLLECTION_MS);
         is_recent && directory.is_none_or(|directory| directory == order.directory)
     });
 
-    must_wait || is_collecting || store.orders_in_flight.lock().contains(name)
+    is_collecting || store.orders_in_flight.lock().contains(name)
 }
 
 /// This host's end of the channel, as client and as server.
@@ -301,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn request_of_an_older_proxy_is_understood() {
+    fn request_and_response_keep_their_form_on_the_wire() {
         let store = CertificateStore::default();
         store.orders_in_flight.lock().insert("a.test".to_owned());
         let request = r#"{"names":["a.test"],"proof":{"name":"b.test","key_authorization":"token.key"}}"#;

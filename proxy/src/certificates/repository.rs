@@ -1,6 +1,6 @@
 //! Saves the certificates that the hosts of a proxy share: for each name, the newest from each ACME directory, until it expires.
 //!
-//! The best is active, and is saved where 0.3.0 looks for it. The others are *spare*, so that a return to their
+//! The best is active. The others are *spare*, so that a return to their
 //! authority needs no order.
 
 use std::collections::BTreeSet;

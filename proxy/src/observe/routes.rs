@@ -73,7 +73,7 @@ impl RouteMetrics {
     }
 }
 
-/// The controllers of all releases begin a rule's name with `KIND NAMESPACE/NAME` and a space.
+/// The controller begins a rule's name with `KIND NAMESPACE/NAME` and a space.
 fn object_of(rule: &Rule) -> Option<&str> {
     let name = rule.name.as_deref()?;
     let (end, _) = name.match_indices(' ').nth(1)?;

@@ -26,14 +26,13 @@ const FLAG: &str = "--take-over";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE: usize = rustix::cmsg_space!(ScmRights(5));
 
-/// The byte by which a successor says that it serves and feeds the watchdog. Older releases send another, and accept any.
+/// The byte by which a successor says that it serves. After any other, 0.6.0 would switch the watchdog off.
 const READY: u8 = b'2';
 
 /// A process that has taken over.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SuccessorProcess {
     pub(super) pid: u32,
-    pub(super) feeds_watchdog: bool,
 }
 
 /// Starts a successor, and waits until it serves.
@@ -52,7 +51,7 @@ pub(super) async fn start(program: &Path, sockets: &ListeningSockets) -> Result<
         command.env_remove("LISTEN_FDS").spawn().with_context(|| format!("cannot start {}", program.display()))?;
     drop(command);
     match tokio::time::timeout(START_TIMEOUT, ours.read_u8()).await {
-        Ok(Ok(byte)) => Ok(SuccessorProcess { pid: child.id(), feeds_watchdog: byte == READY }),
+        Ok(Ok(_)) => Ok(SuccessorProcess { pid: child.id() }),
         failed => {
             let _ = child.kill();
             let status = tokio::task::spawn_blocking(move || child.wait()).await??;

@@ -1,6 +1,4 @@
 //! Feeds systemd's watchdog (sd_notify(3)) from the threads that carry requests, so that a proxy is restarted when they hang.
-//!
-//! Releases before 0.4.0 do not feed it. It is switched off for such a successor, and on again by the next one that does.
 
 use std::time::Duration;
 
@@ -25,18 +23,18 @@ impl SystemdWatchdog {
         self.feeder.abort();
         let _ = self.feeder.await;
 
-        let watchdog = if successor.feeds_watchdog { NotifyState::Watchdog } else { NotifyState::WatchdogUsec(0) };
-        let _ = sd_notify::notify(&[watchdog, NotifyState::MainPid(successor.pid)]);
+        let _ = sd_notify::notify(&[NotifyState::Watchdog, NotifyState::MainPid(successor.pid)]);
     }
 }
 
 async fn feed() {
     // `WATCHDOG_PID` is ignored, because it names the unit's first process.
-    let Ok(timeout_us) = std::env::var("WATCHDOG_USEC") else { return };
-    let switch_on = format!("WATCHDOG_USEC={timeout_us}");
+    if std::env::var_os("WATCHDOG_USEC").is_none() {
+        return;
+    }
 
     loop {
         tokio::time::sleep(FEED_INTERVAL).await;
-        let _ = sd_notify::notify(&[NotifyState::Custom(&switch_on), NotifyState::Watchdog]);
+        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
     }
 }

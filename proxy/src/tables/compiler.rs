@@ -92,6 +92,7 @@ impl TablesCompiler {
     /// The pools are filled before the tables are returned, so a new site never lacks its instances.
     pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &ActiveTables, now_ms: u64) -> ActiveTables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
+        // 0.6.0's daemon may send the settings inside a placeholder, and saved tables may have that too.
         let settings = ProxyDefinition::parse(placeholder::original(SitesEntryKind::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not active here";
         self.refused_settings =
@@ -139,7 +140,7 @@ impl TablesCompiler {
         self.refused_sites.clear();
 
         for text in texts {
-            // A second text for a name is a placeholder, which only proxies of 0.3.0 need.
+            // A second text for a name is a placeholder, which 0.6.0's daemon adds. Saved tables may have one too.
             if !seen.insert(&text.name) {
                 continue;
             }
@@ -237,7 +238,7 @@ impl TablesCompiler {
             known.fill(specs, shares, &mut self.instances);
         }
 
-        // An older daemon names no former instances, and a restarted one has forgotten them.
+        // A restarted daemon has forgotten its former instances.
         for FormerInstance { instance, has_ended, may_be_running } in former {
             if *has_ended {
                 departed.insert(InstanceKey::of(instance));

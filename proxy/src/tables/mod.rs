@@ -75,7 +75,7 @@ impl ActiveTables {
         Some(OtlpCollector { url: self.settings.otlp.clone()?.0, host: self.host.clone(), trust })
     }
 
-    /// Whether the daemon can say which servers are on trusted hosts. That of 0.3.0 cannot, and the mesh and Gateways name no hosts.
+    /// Whether the daemon can say which servers are on trusted hosts. The mesh and Gateways name no hosts.
     pub(crate) fn can_check_server_hosts(&self) -> bool {
         self.collector_hosts.is_some()
     }

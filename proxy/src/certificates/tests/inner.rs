@@ -96,9 +96,9 @@ async fn name_outside_the_domain_is_reported_and_not_trusted() {
 
 #[tokio::test(start_paused = true)]
 async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
-    for has_older_host in [false, true] {
+    for peer_needs_old_form in [false, true] {
         let mut cluster = start(2);
-        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = has_older_host);
+        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = peer_needs_old_form);
         cluster.local_domains = vec!["home"];
         cluster.add_sites(["wiki.home", "wiki.lan"]);
         cluster.run(10).await;
@@ -106,7 +106,7 @@ async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
         let [inner, local] = &roots(&cluster.hosts[0])[..] else { panic!("there is no local authority") };
         assert!(cluster.hosts.iter().all(|host| is_trusted(host, "wiki.home", local)));
         assert!(!is_trusted(&cluster.hosts[1], "wiki.home", inner));
-        assert_eq!(cluster.hosts[0].store.shared_certificate("local home").is_none(), has_older_host);
+        assert_eq!(cluster.hosts[0].store.shared_certificate("local home").is_none(), peer_needs_old_form);
 
         // An upgrade replaces nothing that clients have installed.
         cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = false);
@@ -127,7 +127,7 @@ async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
         cluster.run(5).await;
         cluster.local_domains.push("home");
         cluster.run(10).await;
-        assert_eq!(is_trusted(&cluster.hosts[1], "wiki.home", local), !has_older_host);
+        assert_eq!(is_trusted(&cluster.hosts[1], "wiki.home", local), !peer_needs_old_form);
         assert!(cluster.hosts[1].store.shared_certificate("local home").is_some());
     }
 }

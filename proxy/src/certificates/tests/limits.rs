@@ -23,9 +23,6 @@ async fn wait_is_shown_and_outlasts_an_edit_and_the_host_that_was_told() {
         host.assert_advice(&format!("until {}", Timestamp::from_unix_ms(until_ms).to_short_string()));
     }
 
-    let older_request = serde_json::from_value(json!({ "names": [SITE] })).unwrap();
-    assert!(peers::respond(older_request, cluster.hosts[0].store).ordering.contains(SITE));
-
     cluster.stop(0, ProxyRunState::Unreachable);
     cluster.set_site(SITE, json!({ "to": "other" }));
     cluster.add_sites(["other.example.test"]);
