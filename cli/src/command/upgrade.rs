@@ -7,11 +7,8 @@ use std::time::{Duration, Instant};
 use overlay_control::Call;
 use overlay_control::api::{ApiError, TakeOver, UpgradeStatus, VersionInfo, call};
 use overlay_control::codes::{Code, exit};
-use overlay_definitions::older::upgrade::{self, UpgradedHost};
-use overlay_plugins::docker_install::DockerInstall;
 
 use super::Context;
-use super::cluster_file::submission::ActiveDefinitions;
 use crate::output::{CliError, CliResult};
 
 const UNIT: &str = "overlayd.service";
@@ -28,15 +25,12 @@ pub(super) fn run(context: &mut Context<'_>) -> CliResult {
     let new = match context.call(call::Upgrade) {
         Ok(_) => await_successor(context, old.pid).inspect(|new| let_systemd_adopt(new.pid, old.pid))?,
         Err(CliError::Api(error)) => match Code::from_name(&error.code) {
-            Some(Code::BadFrame | Code::VersionSkew) => restart(context, &old, "its release cannot hand over")?,
             Some(Code::RestartNeeded) => restart(context, &old, "its unit has changed")?,
             Some(Code::TakeOver) => return Err(take_over_failed(&software(&old), error)),
             _ => return Err(error.into()),
         },
         Err(other) => return Err(other),
     };
-    // The upgrade has succeeded, so a failed lookup must not fail the command.
-    let warnings = if upgrade::has_warnings(&old.version) { warnings(context).unwrap_or_default() } else { Vec::new() };
 
     let TakeOver { from, pause_us, flows, restarted_because } = new.took_over.unwrap_or_default();
     if context.output.json {
@@ -44,7 +38,7 @@ pub(super) fn run(context: &mut Context<'_>) -> CliResult {
         let value = serde_json::json!({
             "from": from, "to": new.software, "pid": new.pid,
             "restarted_because": restarted_because, "pause_us": handed(pause_us), "flows": handed(flows),
-            "warnings": warnings,
+            "warnings": [],
         });
         context.output.object("upgrade", &value)?;
         return Ok(exit::OK);
@@ -59,22 +53,7 @@ pub(super) fn run(context: &mut Context<'_>) -> CliResult {
             )
         }
     })?;
-    context.output.flush()?;
-    warnings.iter().for_each(|warning| context.output.warn(warning));
     Ok(exit::OK)
-}
-
-/// Returns the changes of behaviour that concern this host or its cluster.
-fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, CliError> {
-    let status = context.call(call::Status)?;
-    let foreign = status.peers.into_iter().filter(|peer| peer.id.is_none());
-
-    Ok(upgrade::warnings(&UpgradedHost {
-        definitions: ActiveDefinitions::read(context)?.into_definitions(),
-        announced: status.host.announce,
-        foreign_peers: foreign.map(|peer| (peer.name, peer.subnets)).collect(),
-        has_docker: DockerInstall::is_installed(),
-    }))
 }
 
 /// Waits until another process has the host for good, or the old one reports a failure.

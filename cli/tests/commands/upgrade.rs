@@ -1,17 +1,17 @@
-//! Upgrades from releases that cannot hand over: `overlayctl upgrade` restarts them, and `dist/install` knows which to kill.
+//! `overlayctl upgrade` when there is no take-over: a restart, or the successor's refusal.
 
 use std::process::Command;
 
-use overlay_control::api::{ApiError, Request, Response};
+use overlay_control::api::{ApiError, Request, Response, UpgradeStatus};
 use overlay_control::codes::Code;
 
 use crate::answers;
 use crate::support::{Daemon, code, stderr, stdout};
 
 #[test]
-fn daemon_that_cannot_hand_over_is_restarted_only_if_it_is_the_service() {
+fn daemon_whose_unit_has_changed_is_restarted_only_if_it_is_the_service() {
     let daemon = Daemon::current(|request| match request {
-        Request::Upgrade => Err(ApiError::new(Code::BadFrame, "the request is unknown", "", "")),
+        Request::Upgrade => Err(ApiError::new(Code::RestartNeeded, "no successor was started", "", "")),
         other => answers::answer(other),
     });
     let Some(Response::Version(old)) = answers::answer(&Request::Version).expect("an answer").pop() else { panic!() };
@@ -31,31 +31,20 @@ fn daemon_that_cannot_hand_over_is_restarted_only_if_it_is_the_service() {
     assert!(code(&output) != 0 && restarted.is_none() && stderr(&output).contains("does not run as"), "{output:?}");
     let (output, restarted) = upgrade(old.pid);
     assert_eq!((code(&output), restarted.as_deref()), (0, Some("overlayd.service\n")), "{output:?}");
-    assert!(stdout(&output).contains("because its release cannot hand over"), "{output:?}");
+    assert!(stdout(&output).contains("because its unit has changed"), "{output:?}");
 }
 
 #[test]
-fn only_a_first_release_without_a_fast_path_counts_as_old() {
-    let root = tempfile::tempdir().expect("a directory");
-    let programs = root.path().join("usr/local/bin");
-    std::fs::create_dir_all(&programs).expect("a directory");
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_overlayctl"), programs.join("overlayctl")).expect("a link");
-    for (release, has_fast_path, is_old) in [("0.1.0", false, true), ("0.1.0", true, false), ("0.3.0", false, false)] {
-        let daemon = Daemon::current(move |request| {
-            let mut responses = answers::answer(request)?;
-            match responses.first_mut() {
-                Some(Response::Version(version)) => release.clone_into(&mut version.version),
-                Some(Response::Status(status)) if !has_fast_path => status.fast_path = None,
-                _ => {}
-            }
-            Ok(responses)
-        });
-        let status = Command::new("sh")
-            .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/install"), "--runs-old", "--root"])
-            .arg(root.path())
-            .env("OVERLAY_SOCKET", &daemon.socket)
-            .status()
-            .expect("the script runs");
-        assert_eq!(status.success(), is_old, "{release} {has_fast_path}");
-    }
+fn refusal_of_the_successor_reaches_the_user() {
+    let refusal = ApiError::new(Code::Conflict, "it cannot take over", "the daemon is too old", "stop, install, reboot");
+    let Some(Response::Version(old)) = answers::answer(&Request::Version).expect("an answer").pop() else { panic!() };
+    let status = UpgradeStatus { pid: old.pid, failure: Some(refusal), ..UpgradeStatus::default() };
+    let daemon = Daemon::current(move |request| match request {
+        Request::Upgrade | Request::UpgradeStatus => Ok(vec![Response::Upgrade(status.clone())]),
+        other => answers::answer(other),
+    });
+
+    let output = daemon.ctl(&["upgrade"]);
+    assert_ne!(code(&output), 0);
+    assert!(["the daemon is too old", "stop, install, reboot"].iter().all(|part| stderr(&output).contains(part)), "{output:?}");
 }
