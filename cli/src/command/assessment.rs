@@ -53,23 +53,10 @@ pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Respon
         return retry::send(context, &request);
     }
 
-    match retry::send(context, &Request::Assess { request: Box::new(request.clone()), refuse_opening }) {
-        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => {
-            if refuse_opening {
-                return Err(
-                    cannot_assess("only a daemon of release 0.6.0 or later can tell what a change opens").into()
-                );
-            }
-            context.disconnect();
-            context.assessment = ExposureCheck::Off;
-            retry::send(context, &request)
-        }
-        answer => {
-            let answer: Box<AssessedResponse> = overlay_control::client::answer(answer?)?;
-            context.output.add_effects(answer.exposure.notes());
-            Ok(answer.response)
-        }
-    }
+    let response = retry::send(context, &Request::Assess { request: Box::new(request), refuse_opening })?;
+    let answer: Box<AssessedResponse> = overlay_control::client::answer(response)?;
+    context.output.add_effects(answer.exposure.notes());
+    Ok(answer.response)
 }
 
 fn cannot_assess(why: &str) -> ApiError {

@@ -2,7 +2,6 @@
 
 mod current;
 mod files;
-mod older_releases;
 mod update;
 
 use std::path::Path;
@@ -10,15 +9,15 @@ use std::path::Path;
 use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::key_named;
-use overlay_definitions::{Definition, file};
+use overlay_definitions::older::requests::{entry_key, texts};
+use overlay_definitions::{Definition, DefinitionSet, file};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, KeyTable};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
-pub(super) use self::current::{CurrentDefinitions, DaemonRelease, to_json};
+pub(super) use self::current::{CurrentDefinitions, to_json};
 pub(super) use self::files::read_text;
-pub(super) use self::older_releases::{call_if_known, read_http};
 pub(super) use self::update::{UpdateOutcome, read_current, send, update};
 use super::{Context, not_listed};
 use crate::args::TrialArgs;
@@ -104,6 +103,16 @@ pub(super) enum EditBase {
 /// Returns the key for a name as the user has written it.
 pub(super) fn key(kind: DefinitionKind, name: &str) -> Result<DefinitionId, ApiError> {
     key_named(kind, name).map_err(|fault| usage(kind, fault))
+}
+
+/// Reads the definitions of sites and the mesh, or only one.
+pub(super) fn read_http(context: &mut Context<'_>, only: Option<&DefinitionId>) -> Result<DefinitionSet, CliError> {
+    let mut definitions = DefinitionSet::new();
+    for (key, text) in texts(context.call(call::site::Read { only: only.and_then(entry_key) })?) {
+        let definition = Definition::parse(&key, &text).map_err(|fault| usage(key.kind, fault))?;
+        definitions.insert(key, definition);
+    }
+    Ok(definitions)
 }
 
 /// Writes the text of a definition of sites or the mesh as TOML, with its secrets.

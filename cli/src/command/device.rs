@@ -6,31 +6,22 @@ mod qr;
 
 use overlay_control::api::{DeviceInfo, call};
 use overlay_control::codes::exit;
-use overlay_control::{ApiError, Code, Timestamp, first_names};
+use overlay_control::{Timestamp, first_names};
 use serde_json::json;
 
 use super::{Context, not_listed};
 use crate::args::{DeviceCommand, DeviceSetArgs};
-use crate::output::{CliError, CliResult};
+use crate::output::CliResult;
 use crate::table::TextTable;
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: DeviceCommand) -> CliResult {
-    let outcome = match verb {
+    match verb {
         DeviceCommand::Add(args) => add::run(context, &args),
         DeviceCommand::List => list(context),
         DeviceCommand::Show { name } => show(context, &name),
         DeviceCommand::Set(args) => set(context, args),
         DeviceCommand::Rm { name } => context.change(call::device::Remove { name, public_key: None }, "device removed"),
-    };
-
-    match outcome {
-        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => {
-            let what = "the daemon does not know devices";
-            let why = "they need release 0.4.0 or later";
-            Err(ApiError::new(Code::VersionSkew, what, why, "run `overlayctl upgrade`").into())
-        }
-        outcome => outcome,
     }
 }
 

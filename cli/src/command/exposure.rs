@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use overlay_control::api::{EntryPoint, ExposureReport, Openness, call};
-use overlay_control::codes::{Code, exit};
-use overlay_control::{ApiError, first_names};
+use overlay_control::codes::exit;
+use overlay_control::first_names;
 use serde_json::json;
 
 use super::Context;
-use super::definition::call_if_known;
 use crate::args::ExposureArgs;
 use crate::output::{CliResult, Output};
 use crate::table::TextTable;
@@ -18,13 +17,9 @@ const OTHER_FIREWALLS: &str = "other firewalls may close more, and the ports of 
 
 pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> CliResult {
     let exposure = match args.from.clone() {
-        Some(from) => call_if_known(context, call::exposure::Reach { from })?,
-        None => call_if_known(context, call::exposure::List)?,
+        Some(from) => context.call(call::exposure::Reach { from })?,
+        None => context.call(call::exposure::List)?,
     };
-    let exposure = exposure.ok_or_else(|| {
-        let why = "`exposure` needs a daemon of release 0.6.0 or later";
-        ApiError::new(Code::VersionSkew, "the daemon cannot list what is open", why, "run `overlayctl upgrade`")
-    })?;
     print(context.output, exposure)
 }
 

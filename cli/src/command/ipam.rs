@@ -1,7 +1,7 @@
 //! `overlayctl ipam`: the addresses of this host.
 
 use overlay_control::api::{AddressState, IpamAddress, IpamUsage, RememberedAddress, call};
-use overlay_control::codes::{Code, exit};
+use overlay_control::codes::exit;
 
 use super::Context;
 use super::endpoint::containers::{COLUMN, LocalContainers, WithContainer};
@@ -26,7 +26,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: IpamCommand) -> CliResult {
                 .iter()
                 .map(|item| WithContainer { item, container: containers.name_by_address(item.address) })
                 .collect();
-            let mut remembered = remembered(context)?;
+            let mut remembered = context.call(call::ipam::Remembered)?;
             remembered.retain(|known| list.iter().all(|held| held.address != known.address));
             let object = serde_json::json!({ "addresses": named, "remembered": remembered });
             let table = containers.remove_unused_column(addresses(&list, &remembered, &containers));
@@ -48,14 +48,6 @@ pub(super) fn run(context: &mut Context<'_>, verb: IpamCommand) -> CliResult {
             print(context, "ipam-check", &object, &table, "leases, links and addresses agree")?;
             Ok(if findings.iter().all(|finding| finding.fixed) { exit::OK } else { exit::DEGRADED })
         }
-    }
-}
-
-/// The addresses that wait for a container. A daemon before 0.5.0 remembers none, and closes the connection when asked.
-fn remembered(context: &mut Context<'_>) -> Result<Vec<RememberedAddress>, CliError> {
-    match context.call(call::ipam::Remembered) {
-        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => Ok(Vec::new()),
-        other => other,
     }
 }
 

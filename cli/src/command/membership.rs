@@ -17,7 +17,6 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::HostDefinition;
-use overlay_definitions::older;
 use overlay_wire::membership::EPHEMERAL_LABEL;
 
 pub(super) use self::engines::pool_warnings;
@@ -157,11 +156,6 @@ pub(super) fn invite(context: &mut Context<'_>, args: InviteArgs) -> CliResult {
         may_change_policy: allow_policy,
     };
     if let Some(silence) = ephemeral {
-        let release = context.call(call::Version)?.version;
-        if older::upgrade::lacks_ephemeral_hosts(&release) {
-            let why = format!("overlayd {release} would never remove the hosts");
-            return Err(ApiError::new(Code::VersionSkew, "no token was made", why, "run `overlayctl upgrade`").into());
-        }
         request.labels.insert(EPHEMERAL_LABEL.to_owned(), silence.as_secs().to_string());
     }
 

@@ -102,7 +102,7 @@ pub(super) fn summary(status: &MeshStatus) -> String {
     format!("{services}{rules}; proxy {}{connections}", status.proxy.name())
 }
 
-/// The answer to a request about the mesh. A daemon of an older release does not understand it, and has no mesh.
+/// The answer to a request about the mesh. It only adds to a command's output, so a refusal does not fail the command.
 fn or_default<T: Default>(context: &mut Context<'_>, answer: Result<T, CliError>) -> T {
     answer.inspect_err(|_| context.disconnect()).unwrap_or_default()
 }

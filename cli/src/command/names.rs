@@ -21,11 +21,6 @@ pub(super) fn resolve(context: &mut Context<'_>, name: &str) -> Result<ResolvedN
     let what = format!("`{name}` is neither an address nor a known name");
     Err(CliError::Api(match Code::from_name(&error.code) {
         Some(Code::NotFound | Code::Invalid) => ApiError::new(Code::Usage, what, error.why, error.next),
-        Some(Code::BadFrame) => {
-            context.disconnect();
-            let why = "the daemon is older than 0.4.0, and resolves no names for this command";
-            ApiError::new(Code::Usage, what, why, "give the address, or run `overlayctl upgrade`")
-        }
         _ => error,
     }))
 }

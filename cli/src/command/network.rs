@@ -1,13 +1,11 @@
 //! `overlayctl network`: networks of the cluster.
 
-use overlay_control::api::{Done, NetworkCreate, NetworkInfo, call};
+use overlay_control::api::{NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
-use overlay_control::{Call, Code};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::Context;
-use super::definition::call_if_known;
 use super::endpoint::containers::LocalContainers;
 use crate::args::NetworkCommand;
 use crate::output::{CliError, CliResult};
@@ -21,7 +19,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: NetworkCommand) -> CliResult 
             let done = format!("network {} made", args.name);
             let mode = args.mode.map(Into::into);
             let create = NetworkCreate { name: args.name, pool: args.pool, internal: args.internal, mode };
-            let code = change(context, call::network::Define(create.clone()), call::network::Create(create), &done)?;
+            let code = context.change(call::network::Define(create), &done)?;
             if let Some(text) = warning {
                 context.output.remark(&text);
             }
@@ -29,7 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: NetworkCommand) -> CliResult 
         }
         NetworkCommand::Rm { name } => {
             let done = format!("network {name} removed");
-            change(context, call::network::Delete { name: name.clone() }, call::network::Remove { name }, &done)
+            context.change(call::network::Delete { name }, &done)
         }
         NetworkCommand::List => {
             let networks = context.call(call::network::List)?;
@@ -52,21 +50,6 @@ pub(super) fn run(context: &mut Context<'_>, verb: NetworkCommand) -> CliResult 
             Ok(exit::OK)
         }
     }
-}
-
-/// Requests a change. A daemon that does not know the request gets the older one.
-fn change(
-    context: &mut Context<'_>,
-    request: impl Call<Answer = Done>,
-    older: impl Call<Answer = Done>,
-    done: &str,
-) -> CliResult {
-    let answer = match context.call(request) {
-        // That daemon has closed the connection.
-        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => context.new_client()?.call(older)?,
-        answer => answer?,
-    };
-    context.print_change(answer, done)
 }
 
 /// The warning for a new network whose name differs from another's only in case.
@@ -121,7 +104,7 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), CliError
         .collect();
     text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
     let key = DefinitionId::new(DefinitionKind::NETWORK, &network.name);
-    let trials = call_if_known(context, call::definition::Trials)?.unwrap_or_default();
+    let trials = context.call(call::definition::Trials)?;
     if let Some(trial) = trials.iter().find(|trial| trial.keys.contains(&key)) {
         text.push_str(&format!("  on trial   until {}\n", trial.until.to_short_string()));
     }

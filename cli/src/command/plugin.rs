@@ -121,7 +121,7 @@ fn docker_remove(parts: DockerArgs) -> Result<Vec<String>, CliError> {
     if !parts.no_dns {
         changes = docker_settings(&parts).remove()?;
         if parts.file.is_none() {
-            // Earlier releases wrote this file even if dockerd read another.
+            // This file may have our entry even if dockerd reads another.
             changes.extend(DockerDns { file: DAEMON_JSON.into() }.remove()?);
         }
     }

@@ -11,7 +11,6 @@ use overlay_control::api::{
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_dataplane::{CompiledPolicy, PolicyWarning};
-use overlay_wire::membership::MAX_POLICY_BYTES;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
@@ -71,7 +70,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: PolicyCommand) -> CliResult {
 }
 
 /// Prints the warnings about a policy. Only a member's daemon knows which hosts, networks and services exist.
-fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile) -> CliResult {
+fn check(context: &mut Context<'_>, PolicyFile { policy, .. }: &PolicyFile) -> CliResult {
     let is_absent = |error: &ApiError| {
         matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Permission))
     };
@@ -82,7 +81,6 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile
     };
     add_warnings(&mut notes, policy);
     notes.extend(RecordedFilter::new(policy).open_dns_warnings());
-    notes.extend(size_warning(text));
     let (output, rules) = (&mut *context.output, policy.rules.len());
     if output.json {
         let checked = serde_json::json!({ "rules": rules, "notes": notes, "names_checked": absence.is_none() });
@@ -98,17 +96,7 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile
     Ok(exit::OK)
 }
 
-/// Warns of a file that hosts of older releases cannot load.
-fn size_warning(text: &str) -> Option<String> {
-    (text.len() > MAX_POLICY_BYTES).then(|| {
-        format!(
-            "the file is over {} KiB, so hosts older than 0.3.0 cannot load it and would keep their current rules",
-            MAX_POLICY_BYTES / 1024
-        )
-    })
-}
-
-/// Adds the warnings about misread words, unless the daemon gave them already. Older daemons do not.
+/// Adds the warnings about misread words, unless the daemon gave them already.
 fn add_warnings(notes: &mut Vec<String>, policy: &PolicySet) {
     let given: BTreeSet<String> = notes.iter().cloned().collect();
     notes.extend(policy.doubts().iter().map(ToString::to_string).filter(|doubt| !given.contains(doubt)));
@@ -236,9 +224,7 @@ fn test_domain(
     let test =
         DomainTest { from: packet.from.to_string(), to, protocol: packet.protocol, port: packet.port.unwrap_or(0) };
     match context.call(call::DomainTest(test)) {
-        Err(CliError::Api(error)) if matches!(Code::from_name(&error.code), Some(Code::NotFound | Code::BadFrame)) => {
-            Err(unknown.into())
-        }
+        Err(CliError::Api(error)) if error.code == Code::NotFound.name() => Err(unknown.into()),
         verdict => verdict,
     }
 }
@@ -298,11 +284,6 @@ mod tests {
             }
             other => panic!("{other:?}"),
         }
-    }
-
-    #[test]
-    fn file_too_large_for_older_hosts_gets_a_warning() {
-        assert_eq!([30 * 1024, 30 * 1024 + 1].map(|bytes| size_warning(&"#".repeat(bytes)).is_some()), [false, true]);
     }
 
     #[test]

@@ -100,14 +100,14 @@ pub(super) struct ClusterRecordings {
 }
 
 impl ClusterRecordings {
-    /// The hosts whose recording was made by 0.5.0.
+    /// The hosts whose recording has only the lookups that a connection followed.
     fn hosts_without_lookups(&self) -> impl Iterator<Item = &String> {
         self.recordings.iter().filter(|it| !it.recorded.coverage.is_detailed).map(|it| &it.host)
     }
 
     /// Counts the working flows that would be refused, which decide the exit code.
     ///
-    /// 0.5.0 did not count a lookup that no connection followed, and its recordings keep that meaning.
+    /// Lookups count only if every recording has all of them.
     fn count_breaks(&self, changed: &[ReplayedFlows]) -> usize {
         let counts_lookups = self.hosts_without_lookups().next().is_none();
         changed.iter().filter(|it| it.fate.should_be_allowed() && (counts_lookups || !it.is_lookup())).count()
@@ -297,10 +297,10 @@ fn current_text(context: &mut Context<'_>) -> Result<String, CliError> {
 
 pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> CliResult {
     let fetched = fetch(context, None)?;
-    let older = first_names(fetched.hosts_without_lookups());
-    if !older.is_empty() && RecordedFilter::new(policy).policy().judges_queries() {
+    let incomplete = first_names(fetched.hosts_without_lookups());
+    if !incomplete.is_empty() && RecordedFilter::new(policy).policy().judges_queries() {
         context.output.warn(&format!(
-            "release 0.5.0 made the recording on {older} and left out some lookups, so refused ones do not change the exit \
+            "the recording on {incomplete} lacks some lookups, so refused ones do not change the exit \
              code; record again to check them"
         ));
     }
@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_lookup_is_a_break_unless_0_5_made_the_recording() {
+    fn refused_lookup_is_a_break_only_in_a_detailed_recording() {
         let refused = |traffic: &str| ReplayedFlows {
             effect: ChangeEffect::Forbidden,
             from: "db".to_owned(),

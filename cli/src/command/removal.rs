@@ -75,7 +75,6 @@ impl KeyOwner {
 
         let mut proxies = context.call(call::site::List)?.proxies;
         proxies.retain(|proxy| proxy.acme.is_some() || !proxy.authorities.is_empty());
-        // Older daemons list no key owners.
         proxies.retain(|proxy| {
             id.is_some_and(|id| proxy.key_holders.contains(&id)) || proxy.hosts.iter().any(|host| host.name == name)
         });

@@ -180,7 +180,7 @@ fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &Tri
     let warnings = mesh::warnings_for_file(context, &file.definitions)?;
 
     let report = retry_if_stale(context, |context| {
-        let active = ActiveDefinitions::read_sites(context)?;
+        let active = ActiveDefinitions::read(context)?;
         submission.send(context, &active, file)
     })?;
     if let Some(fault) = report.faults.into_iter().next() {

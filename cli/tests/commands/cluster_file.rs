@@ -51,8 +51,9 @@ impl Store {
             Request::Definition(DefinitionRequest::Write(changes)) => {
                 self.write(changes).map(Response::DefinitionChanges)
             }
-            // Release 0.4.0 does not know `Prune`.
-            Request::Definition(_) => Err(error(Code::BadFrame)),
+            Request::Definition(DefinitionRequest::Prune(request)) => {
+                self.write(&request.changes).map(Response::DefinitionChanges)
+            }
             _ => Err(error(Code::Unsupported)),
         }
     }
@@ -275,12 +276,6 @@ fn diff_exits_with_1_only_for_a_difference() {
     let cluster = Cluster::with("format = 1");
     let (_, unread) = std::io::pipe().unwrap();
     assert_eq!(code(&run(command(&cluster.daemon, "diff -").stdout(unread), EXAMPLE.as_bytes())), 1);
-}
-
-#[test]
-fn older_daemon_is_named() {
-    let output = Daemon::current(|_| Err(error(Code::BadFrame))).ctl(&["export"]);
-    assert!(stderr(&output).contains("overlayctl upgrade") && output.stdout.is_empty());
 }
 
 #[test]

@@ -233,7 +233,10 @@ fn generated_key_has_mode_0600_and_the_public_half_that_is_printed() {
 
 #[test]
 fn setting_a_claimed_site_names_the_command_for_its_delegation() {
-    let daemon = Daemon::older(|request| {
+    let daemon = Daemon::current(|request| {
+        if matches!(request, Request::Definition(_)) {
+            return Ok(vec![Response::Definitions(Default::default())]);
+        }
         if *request != Request::Site(SiteRequest::List) {
             return Ok(vec![Response::SiteDefinitions(Vec::new())]);
         }

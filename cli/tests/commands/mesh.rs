@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use overlay_control::api::{
-    ApiError, DefinitionAuthor, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition,
+    ApiError, BaseVersion, ChangeReport, ChangeSet, DefinitionAuthor, DefinitionInfo, DefinitionList, DefinitionRequest, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition,
     SiteRequest, TraceRequest,
 };
 use overlay_control::codes::Code;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::service::{MESH_META, TimeSpan};
 use serde_json::{Value, json};
@@ -120,28 +121,43 @@ fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
     }}))
 }
 
-/// Runs a command against a daemon of 0.3.0. `FILE` stands for a file with this text.
+/// The definitions of [`KNOWN`], and that of the service `web`.
+fn stored() -> Vec<DefinitionInfo> {
+    let http = KNOWN.map(|(subject, name, text)| (DefinitionKind::of_subject(subject).expect("a kind"), name, text));
+    let all = http.into_iter().chain([(DefinitionKind::SERVICE, "web", "{}")]);
+    all.map(|(kind, name, text)| DefinitionInfo { key: DefinitionId::new(kind, name), text: text.to_owned(), base: BaseVersion::Any })
+        .collect()
+}
+
+/// Accepts all changes, and describes each to the test.
+fn accept(request: &ChangeSet, sender: &mpsc::Sender<String>) -> Answer {
+    let trial = request.trial_ms.map(|ms| format!(" for {ms}")).unwrap_or_default();
+    for change in &request.changes {
+        let description = match (change.key.kind, change.text.as_deref()) {
+            (DefinitionKind::SERVICE, Some(_)) => "define".to_owned(),
+            (DefinitionKind::SERVICE, None) => "remove".to_owned(),
+            (_, text) => format!("{} {}{trial}", change.key.name, text.unwrap_or("removed")),
+        };
+        sender.send(description).expect("the test listens");
+    }
+
+    let changed = request.changes.iter().map(|change| change.key.clone()).collect();
+    Ok(vec![Response::DefinitionChanges(ChangeReport { changed, ..ChangeReport::default() })])
+}
+
+/// Runs a command, in which `FILE` stands for a file with this text.
 /// Returns the changes that it has asked for, and all its output.
 fn changes(command: &str, text: &str) -> (Vec<String>, String) {
     let (sender, changes) = mpsc::channel();
-    let daemon = Daemon::older(move |request| {
-        let told = |change: String| sender.send(change).expect("the test listens");
-        match request {
-            Request::Site(SiteRequest::Write { changes, trial_ms }) => changes.iter().for_each(|it| {
-                let trial = trial_ms.map(|ms| format!(" for {ms}")).unwrap_or_default();
-                told(format!("{} {}{trial}", it.name, it.text.as_deref().unwrap_or("removed")));
-            }),
-            Request::Service(ServiceRequest::Define { definition, .. }) if definition.connect_retries == 9 => {
-                return refused(Code::Invalid);
-            }
-            Request::Service(ServiceRequest::Show { name }) if name == "sticky" => return sticky_service(),
-            Request::Service(ServiceRequest::List) => return sticky_service(),
-            Request::Service(ServiceRequest::Define { .. }) => told("define".to_owned()),
-            Request::Service(ServiceRequest::Remove { name }) if name != "web" => return refused(Code::NotFound),
-            Request::Service(ServiceRequest::Remove { .. }) => told("remove".to_owned()),
-            _ => return answer(request),
+    let daemon = Daemon::current(move |request| match request {
+        Request::Definition(DefinitionRequest::Read { .. }) => {
+            Ok(vec![Response::Definitions(DefinitionList { definitions: stored(), ..DefinitionList::default() })])
         }
-        Ok(vec![Response::Done { changed: true, notes: Vec::new() }])
+        Request::Definition(DefinitionRequest::Write(request)) => accept(request, &sender),
+        Request::Definition(DefinitionRequest::Prune(request)) => accept(&request.changes, &sender),
+        Request::Service(ServiceRequest::Show { name }) if name == "sticky" => sticky_service(),
+        Request::Service(ServiceRequest::List) => sticky_service(),
+        _ => answer(request),
     });
     let file = daemon.socket.with_file_name("file.toml");
     std::fs::write(&file, text).expect("a file");
@@ -162,7 +178,7 @@ fn options_of_the_mesh_change_only_the_rules() {
         ("service set web --http-set cache=true --port 81", &[], "only a site has this key"),
         ("service set web --http --port 81 --confirm 1m", &[], "rolls back only the rules"),
         ("service add new --http --port 81", &["new {}", "define"], "service new is in the mesh"),
-        ("service set web --no-http --connect-retries 9", &["web removed", r#"web {"timeout":"2s"}"#], "it is refused"),
+        ("service set web --no-http --connect-retries 9", &["web removed", "define"], ""),
         ("service set web --port 81", &["define"], "is defined"),
         ("service rm web", &["web removed", "remove"], "the rules of service web are removed"),
         ("service rm old", &["old removed"], "the rules of service old are removed"),
@@ -191,7 +207,7 @@ fn pruning_removes_only_the_kinds_that_the_file_is_about() {
 }
 
 #[test]
-fn services_show_their_part_in_the_mesh_and_do_without_on_an_older_daemon() {
+fn services_show_their_part_in_the_mesh() {
     let daemon = Daemon::current(answer);
     let shown = stdout(&daemon.ctl(&["service", "show", "web"]));
     assert!(shown.contains("HTTP at 80, by definition") && shown.contains("timeout = \"2s\""), "{shown}");
@@ -200,14 +216,6 @@ fn services_show_their_part_in_the_mesh_and_do_without_on_an_older_daemon() {
     assert!(stdout(&daemon.ctl(&["service", "list"])).contains("MESH"));
     let status = stdout(&daemon.ctl(&["mesh", "status"]));
     assert!(status.contains("host: running") && status.contains("web, next"), "{status}");
-    let older = Daemon::older(|request| match request {
-        Request::Mesh(_) | Request::Site(_) => refused(Code::BadFrame),
-        _ => answer(request),
-    });
-    for args in [&["service", "list"][..], &["service", "show", "web"], &["service", "rm", "web"]] {
-        let output = older.ctl(args);
-        assert!(code(&output) == 0 && !stdout(&output).to_lowercase().contains("mesh"), "{output:?}");
-    }
 }
 
 #[test]

@@ -77,9 +77,3 @@ fn unknown_or_ambiguous_name_changes_nothing() {
         assert!(!sent.iter().any(Request::is_change), "{line}: {sent:?}");
     }
 }
-
-#[test]
-fn older_daemon_is_named_as_the_reason() {
-    let daemon = Daemon::current(|_| Err(ApiError::new(Code::BadFrame, "unreadable request", "", "")));
-    assert!(stderr(&daemon.ctl(&["route", "get", "db"])).contains("older than 0.4.0"));
-}

@@ -66,14 +66,6 @@ impl Daemon {
         Self::new(PROTOCOL_VERSION, answer)
     }
 
-    /// A daemon of 0.3.0, which has only the requests for each single kind of definition.
-    pub(crate) fn older(answer: impl Fn(&Request) -> Answer + Send + 'static) -> Self {
-        Self::current(move |request| match request {
-            Request::Definition(_) => Err(ApiError::new(Code::BadFrame, "unreadable request", "unknown variant", "")),
-            _ => answer(request),
-        })
-    }
-
     /// Runs `overlayctl` against this daemon.
     pub(crate) fn ctl(&self, arguments: &[&str]) -> Output {
         ctl(&self.socket, arguments)

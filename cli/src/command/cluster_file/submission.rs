@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::api::{
-    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, PruneRequest, call,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionList, PruneRequest, call,
 };
-use overlay_control::{ApiError, Code, first_names};
+use overlay_control::first_names;
 use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, SecretSources};
-use overlay_definitions::{Definition, DefinitionId, DefinitionKind, DefinitionSet, older};
+use overlay_definitions::{Definition, DefinitionId, DefinitionKind, DefinitionSet};
 use overlay_wire::definition::TrialId;
 
 use crate::command::Context;
-use crate::command::definition::{self, CurrentDefinitions, DaemonRelease, call_if_known};
+use crate::command::definition::{self, CurrentDefinitions};
 use crate::command::retry::retry_if_stale;
 use crate::output::CliError;
 
@@ -96,24 +96,9 @@ pub(crate) struct ActiveDefinitions {
 
 impl ActiveDefinitions {
     pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, CliError> {
-        let list = call_if_known(context, call::definition::Read { only: None })?.ok_or_else(older_daemon)?;
-        let current = CurrentDefinitions::new(DaemonRelease::WithVersions, list.definitions);
-        Ok(Self { rights: list.rights, ..Self::new(current, list.on_trial, list.notes) })
-    }
+        let DefinitionList { definitions, on_trial, rights, mut notes } = context.call(call::definition::Read { only: None })?;
+        let current = CurrentDefinitions::new(definitions);
 
-    /// Reads at least those of sites and the mesh, from a daemon of any release.
-    pub(crate) fn read_sites(context: &mut Context<'_>) -> Result<Self, CliError> {
-        match Self::read(context) {
-            Err(CliError::Api(error)) if error.code == Code::VersionSkew.name() => Ok(Self::new(
-                definition::read_current(context, &[DefinitionId::new(DefinitionKind::SITE, "")])?,
-                Vec::new(),
-                Vec::new(),
-            )),
-            active => active,
-        }
-    }
-
-    fn new(current: CurrentDefinitions, on_trial: Vec<DefinitionId>, mut notes: Vec<String>) -> Self {
         let mut definitions = DefinitionSet::new();
         for found in current.all() {
             match Definition::parse(&found.key, &found.text) {
@@ -123,11 +108,7 @@ impl ActiveDefinitions {
                 }
             }
         }
-        Self { definitions, on_trial, rights: BTreeMap::new(), notes, current }
-    }
-
-    pub(crate) fn into_definitions(self) -> DefinitionSet {
-        self.definitions
+        Ok(Self { definitions, on_trial, rights, notes, current })
     }
 
     /// Whether a key names a member, whose subnets and labels no file can change or remove.
@@ -198,13 +179,7 @@ impl FileSubmission {
         let named: BTreeSet<&DefinitionId> = changes.changes.iter().map(|change| &change.key).collect();
         let seen = current.all().map(|found| &found.key).filter(|key| self.pruned.includes(key));
         let kept = seen.filter(|key| !named.contains(key)).cloned().collect();
-        if current.daemon == DaemonRelease::WithVersions
-            && let Some(report) =
-                call_if_known(context, call::definition::Prune(PruneRequest { changes: changes.clone(), kinds, kept }))?
-        {
-            return Ok(report);
-        }
-        definition::send(context, current, &changes)
+        context.call(call::definition::Prune(PruneRequest { changes, kinds, kept }))
     }
 
     fn attempt(&self, context: &mut Context<'_>, text: &str) -> Result<SubmitOutcome, CliError> {
@@ -289,13 +264,4 @@ fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> SubmitOutcome {
 fn secret_variables() -> BTreeMap<String, String> {
     let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     all.filter(|(name, _)| name.starts_with(SECRET_PREFIX)).collect()
-}
-
-fn older_daemon() -> ApiError {
-    ApiError::new(
-        Code::VersionSkew,
-        "the daemon does not know cluster files",
-        format!("`export`, `diff` and `apply` need a daemon of release {} or later", older::FIRST_WITH_STORE),
-        "run `overlayctl upgrade`, or use a host that has been upgraded",
-    )
 }

@@ -10,20 +10,12 @@ use serde::de::DeserializeOwned;
 
 /// Some of the active definitions.
 pub(crate) struct CurrentDefinitions {
-    pub(crate) daemon: DaemonRelease,
     definitions: BTreeMap<DefinitionId, DefinitionInfo>,
 }
 
-/// The release of the daemon, as far as it matters here.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DaemonRelease {
-    WithVersions,
-    Older,
-}
-
 impl CurrentDefinitions {
-    pub(crate) fn new(daemon: DaemonRelease, definitions: Vec<DefinitionInfo>) -> Self {
-        Self { daemon, definitions: definitions.into_iter().map(|found| (found.key.clone(), found)).collect() }
+    pub(crate) fn new(definitions: Vec<DefinitionInfo>) -> Self {
+        Self { definitions: definitions.into_iter().map(|found| (found.key.clone(), found)).collect() }
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &DefinitionInfo> {

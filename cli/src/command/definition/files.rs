@@ -17,7 +17,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, ApiError> {
     file::decode(read(path)?).map_err(|error| refused(Code::Io, path, error, "save it as UTF-8 text"))
 }
 
-/// Reads the value of a key. Users and certificates get the form that every release knows.
+/// Reads the value of a key. Users and certificates are converted to the form that a definition has.
 pub(super) fn read_value(key: &str, path: &Path) -> Result<Value, ApiError> {
     match key.rsplit('.').next().map(str::trim) {
         Some("basic_auth") => read_users(path),

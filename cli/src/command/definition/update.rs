@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, call};
 use overlay_control::codes::Code;
-use overlay_wire::definition::{DefinitionId, TrialId};
+use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 
-use super::current::{CurrentDefinitions, DaemonRelease};
-use super::older_releases;
+use super::current::CurrentDefinitions;
 use crate::command::Context;
 use crate::command::retry::retry_if_stale;
 use crate::output::CliError;
@@ -64,13 +63,11 @@ pub(crate) fn update(
 
 /// Reads the definitions with these keys.
 pub(crate) fn read_current(context: &mut Context<'_>, keys: &[DefinitionId]) -> Result<CurrentDefinitions, CliError> {
-    match older_releases::call_if_known(context, call::definition::Read { only: Some(keys.to_vec()) })? {
-        Some(list) => Ok(CurrentDefinitions::new(DaemonRelease::WithVersions, list.definitions)),
-        None => older_releases::read(context, keys),
-    }
+    let list = context.call(call::definition::Read { only: Some(keys.to_vec()) })?;
+    Ok(CurrentDefinitions::new(list.definitions))
 }
 
-/// Sends changes that were made from `before`, in the form that the daemon knows.
+/// Sends changes that were made from `before`.
 pub(crate) fn send(
     context: &mut Context<'_>,
     before: &CurrentDefinitions,
@@ -79,19 +76,22 @@ pub(crate) fn send(
     if request.changes.is_empty() {
         return Ok(ChangeReport { trial: request.trial_ms.map(|_| TrialId::NONE), ..ChangeReport::default() });
     }
-    if before.daemon == DaemonRelease::Older {
-        return older_releases::write(context, before, request);
-    }
 
-    let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
     match context.call(call::definition::Write(request.clone())) {
-        // Any host may submit an active edge address again, unchanged. Only the older API, which has separate requests
-        // for each kind of definition, allows that.
-        Err(CliError::Api(error))
-            if error.code == Code::Permission.name() && changes_nothing && request.source == ChangeSource::Command =>
-        {
-            older_releases::write(context, before, request)
+        // Any host may repeat an edge address. A check needs no permission, and also says where the address is.
+        Err(CliError::Api(refusal)) if refusal.code == Code::Permission.name() && repeats_edge(before, request) => {
+            let report = context.call(call::definition::Check(request.clone()))?;
+            if report.changed.is_empty() { Ok(report) } else { Err(refusal.into()) }
         }
         report => report,
     }
+}
+
+/// Whether a command only asks for public addresses and egress rules as they already are.
+fn repeats_edge(before: &CurrentDefinitions, request: &ChangeSet) -> bool {
+    let is_repeated = |change: &DefinitionChange| {
+        matches!(change.key.kind, DefinitionKind::PUBLIC_ADDRESS | DefinitionKind::EGRESS)
+            && before.text(&change.key) == change.text.as_deref()
+    };
+    request.source == ChangeSource::Command && request.changes.iter().all(is_repeated)
 }

@@ -44,7 +44,7 @@ pub(super) struct TargetSurvey {
     pub(super) sign_of_copy: Option<String>,
 }
 
-/// A daemon's own word on its membership. All releases have these fields.
+/// A daemon's own word on its membership.
 #[derive(Debug, Deserialize)]
 pub(super) struct TargetMembership {
     pub(super) name: String,

@@ -43,7 +43,7 @@ pub(crate) fn runs_proxy(context: &mut Context<'_>, host: &str) -> Result<bool, 
     Ok(current(context)?.proxy_of(host).is_some())
 }
 
-/// Hands the cluster a record that only this host has, because a release before 0.5.0 wrote it. Returns a note if that fails.
+/// Hands the cluster the parts of the record that only this host has. Returns a note if that fails.
 pub(crate) fn share_earlier_record(context: &mut Context<'_>) -> Option<String> {
     record::exists().then(|| share(context))?
 }

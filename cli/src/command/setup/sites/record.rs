@@ -1,6 +1,6 @@
 //! The record of the definitions that `setup` and `node add` have written.
 //!
-//! A definition cannot carry such a mark itself, because older hosts refuse keys that they do not know.
+//! A definition cannot carry such a mark itself, because hosts refuse keys that they do not know.
 //! Each host writes its file first, so that an interrupted command can be repeated. The copy in the cluster's store follows, and
 //! lets any other administrator host carry on.
 
