@@ -19,7 +19,6 @@ mod mesh;
 mod name;
 mod nat;
 mod network;
-mod older_spellings;
 mod plugin;
 mod policy;
 mod route;
@@ -494,7 +493,7 @@ pub(crate) struct EndpointAddArgs {
     #[arg(long, default_value = "eth0")]
     pub(crate) interface: String,
     /// An address for it, one per family; default: the next free.
-    #[arg(long = "address", alias = "ip", value_name = "ADDRESS")]
+    #[arg(long = "address", value_name = "ADDRESS")]
     pub(crate) addresses: Vec<IpAddr>,
     /// Its network; default: `default`.
     #[arg(long, value_name = "NETWORK")]

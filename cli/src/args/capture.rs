@@ -23,10 +23,10 @@ pub(crate) struct TraceArgs {
     #[arg(long, short)]
     pub(crate) protocol: Option<String>,
     /// Destination port.
-    #[arg(long = "port", alias = "dport", value_name = "PORT")]
+    #[arg(long = "port", value_name = "PORT")]
     pub(crate) dport: Option<u16>,
     /// Source port.
-    #[arg(long = "source-port", alias = "sport", value_name = "PORT", default_value_t = 49152)]
+    #[arg(long = "source-port", value_name = "PORT", default_value_t = 49152)]
     pub(crate) sport: u16,
     /// Length of the packet in bytes; default: the minimum.
     #[arg(long, default_value_t = 0)]
@@ -38,7 +38,7 @@ pub(crate) struct TraceArgs {
     #[arg(long)]
     pub(crate) live: bool,
     /// How long packets are watched with --live.
-    #[arg(long = "duration", alias = "for", value_name = "TIME", default_value = "5s", value_parser = duration)]
+    #[arg(long = "duration", value_name = "TIME", default_value = "5s", value_parser = duration)]
     pub(crate) watch: Duration,
     /// Show only what refuses the packet, and what would permit it.
     #[arg(long)]
@@ -71,7 +71,7 @@ pub(crate) struct CaptureArgs {
     #[arg(long, value_enum)]
     pub(crate) verdict: Option<CaptureVerdictArg>,
     /// Start with packets from this long ago, if the daemon keeps them.
-    #[arg(long, alias = "back", value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) since: Option<Duration>,
     /// Bytes of each packet.
     #[arg(long, default_value_t = 65535, value_parser = clap::value_parser!(u32).range(1..=65535))]

@@ -49,7 +49,7 @@ pub(crate) struct EgressArgs {
     #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',', required = true)]
     pub(crate) addresses: Vec<IpAddr>,
     /// The hosts that may be the egress gateway, with commas. Only one is active at a time.
-    #[arg(long = "hosts", alias = "via", value_name = "HOST", value_delimiter = ',', required = true)]
+    #[arg(long = "hosts", value_name = "HOST", value_delimiter = ',', required = true)]
     pub(crate) via: Vec<String>,
     /// Only for these destinations; default: all outside the cluster.
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]

@@ -46,7 +46,7 @@ pub(crate) struct FlowWatchArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(crate) verdict: Vec<VerdictArg>,
     /// Ask only these hosts.
-    #[arg(long = "hosts", alias = "host", value_name = "HOST", value_delimiter = ',')]
+    #[arg(long = "hosts", value_name = "HOST", value_delimiter = ',')]
     pub(crate) host: Vec<String>,
     /// Ask only this host. Only administrators may ask others.
     #[arg(long, conflicts_with = "host")]

@@ -72,7 +72,7 @@ pub(crate) struct InviteArgs {
     #[arg(long, value_name = "TIME", value_parser = ephemeral_timeout)]
     pub(crate) ephemeral: Option<Duration>,
     /// How long the token is valid, as in 30m, 24h or 7d; a number alone means seconds.
-    #[arg(long = "expires", alias = "ttl", value_name = "TIME", default_value = "1h", value_parser = ttl)]
+    #[arg(long = "expires", visible_alias = "ttl", value_name = "TIME", default_value = "1h", value_parser = ttl)]
     pub(crate) ttl: TokenTtl,
     /// A label that the hosts get, as KEY=VALUE.
     #[arg(long = "label", value_name = "KEY=VALUE")]

@@ -43,10 +43,10 @@ pub(crate) struct HttpArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) rules: Option<PathBuf>,
     /// Set one key of those rules, as a line of TOML: --set timeout=2s, --set fault.status=503. This implies --http.
-    #[arg(long = "set", alias = "http-set", value_name = "KEY=VALUE")]
+    #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) http_set: Vec<String>,
     /// Remove a key from those rules.
-    #[arg(long = "unset", alias = "http-unset", value_name = "KEY")]
+    #[arg(long = "unset", value_name = "KEY")]
     pub(crate) http_unset: Vec<String>,
     /// Roll back the change to its rules after this time, unless `changes confirm` is run.
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "in_mesh")]

@@ -274,7 +274,7 @@ pub(crate) enum LbCommand {
         /// The service.
         service: String,
         /// The client: a container, pod, host, device or address.
-        #[arg(long = "from", alias = "client", value_name = "NAME", value_parser = name_or_address)]
+        #[arg(long = "from", value_name = "NAME", value_parser = name_or_address)]
         client: NameOr<IpAddr>,
     },
 }

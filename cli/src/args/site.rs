@@ -207,7 +207,7 @@ pub(crate) struct TapArgs {
     #[arg(long)]
     pub(crate) mesh: bool,
     /// Only those of this client: a container, pod, service, host, device or address.
-    #[arg(long = "from", alias = "client", value_name = "NAME")]
+    #[arg(long = "from", value_name = "NAME")]
     pub(crate) client: Option<String>,
     /// Only those that went to this service.
     #[arg(long)]

@@ -11,14 +11,13 @@ use overlay_control::codes::Code;
 use super::Args;
 use super::examples::with_examples;
 use super::groups::with_groups;
-use super::older_spellings::with_older_spellings;
 use super::vocabulary::with_synonyms;
 
 /// Every command, with its aliases and its help.
 pub(crate) fn tree() -> Command {
     let root = with_synonyms(Args::command());
     let root = with_examples(root, "");
-    with_groups(with_older_spellings(root))
+    with_groups(root)
 }
 
 /// Parses a command line, the program's name included.

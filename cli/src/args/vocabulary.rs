@@ -1,4 +1,4 @@
-//! One verb and one flag for each thing. The spellings of earlier releases, and the usual guesses, are aliases.
+//! One verb and one flag for each thing. The usual guesses are aliases.
 
 use clap::Command;
 
@@ -30,20 +30,12 @@ mod tests {
     use super::*;
     use crate::args::{parse, tree};
 
-    /// Command lines of earlier releases, and how they are written now.
-    const RENAMED: [(&str, &str); 13] = [
+    /// Command lines with an alias, and with the word that it stands for.
+    const ALIASES: [(&str, &str); 5] = [
         ("network create a", "network add a"),
         ("nat publish 80 a:80", "nat add 80 a:80"),
         ("nat unpublish 80", "nat rm 80"),
         ("node forget a", "node rm a"),
-        ("trace a b --dport 1 --sport 2 --for 3s", "trace a b --port 1 --source-port 2 --duration 3s"),
-        ("capture -w - --back 1s", "capture -w - --since 1s"),
-        ("service set a --http-set b=c --http-unset d", "service set a --set b=c --unset d"),
-        ("flow watch --host a", "flow watch --hosts a"),
-        ("egress add a --label b=c --address ::1 --via d", "egress add a --label b=c --address ::1 --hosts d"),
-        ("tap --client a", "tap --from a"),
-        ("lb explain a --client ::1", "lb explain a --from ::1"),
-        ("endpoint add a --ip ::1", "endpoint add a --address ::1"),
         ("invite --ttl 1d", "invite --expires 1d"),
     ];
 
@@ -60,9 +52,9 @@ mod tests {
     }
 
     #[test]
-    fn old_spelling_means_the_same_as_the_new_one() {
-        for (old, new) in RENAMED {
-            assert_eq!(meaning(old), meaning(new));
+    fn alias_means_the_same_as_its_word() {
+        for (alias, word) in ALIASES {
+            assert_eq!(meaning(alias), meaning(word));
         }
     }
 
@@ -78,17 +70,12 @@ mod tests {
     }
 
     #[test]
-    fn no_command_prefers_a_flag_that_another_has_given_up() {
-        let mut given_up = Vec::new();
-        for (old, new) in RENAMED {
-            given_up
-                .extend(old.split(' ').filter(|word| !new.contains(word)).filter_map(|word| word.strip_prefix("--")));
-        }
-
+    fn no_command_has_a_second_flag_for_the_same_thing() {
+        let avoided = ["back", "client", "dport", "for", "http-set", "http-unset", "ip", "sport", "ttl", "via"];
         walk(&tree(), "", &|command, path| {
             for arg in command.get_arguments() {
                 let Some(flag) = arg.get_long() else { continue };
-                assert!(!given_up.contains(&flag), "`{path} --{flag}`: see RENAMED");
+                assert!(!avoided.contains(&flag), "`{path} --{flag}`: other commands have another word for it");
                 assert!(flag != "host" || arg.get_value_delimiter().is_none(), "`{path}`: a list is --hosts");
             }
         });

@@ -92,7 +92,7 @@ fn stale_change_is_made_again_from_the_newer_version() {
         ("site allow a.test --hosts h1", 1),
         ("proxy set edge --acme", 1),
         ("mesh set --set access_log=true", 1),
-        ("service set web --port 81 --public-hosts h1 --http-set fault.status=503", 3),
+        ("service set web --port 81 --public-hosts h1 --set fault.status=503", 3),
     ] {
         let (daemon, writes) = daemon(vec![Err(refusal(Code::Stale)); 2]);
         let output = run(&daemon, command);

@@ -171,11 +171,11 @@ fn options_of_the_mesh_change_only_the_rules() {
     for (command, expected, message) in [
         ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "active"),
         ("service set new --http --confirm 1m", &["new {} for 60000"], "there is no service new yet"),
-        ("service set web --http-set fault.status=503 --http-unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
+        ("service set web --set fault.status=503 --unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
         ("service set web --rules FILE", &[r#"web {"rule":[{"path":"/a","to":"b"}]}"#], ""),
         ("service set web --no-http", &["web removed"], "stays in the mesh, because all its instances have the label"),
-        ("service set new --http-unset timeout", &[], "unchanged"),
-        ("service set web --http-set cache=true --port 81", &[], "only a site has this key"),
+        ("service set new --unset timeout", &[], "unchanged"),
+        ("service set web --set cache=true --port 81", &[], "only a site has this key"),
         ("service set web --http --port 81 --confirm 1m", &[], "rolls back only the rules"),
         ("service add new --http --port 81", &["new {}", "define"], "service new is in the mesh"),
         ("service set web --no-http --connect-retries 9", &["web removed", "define"], ""),
@@ -240,7 +240,7 @@ fn top_and_tap_show_the_mesh_on_a_host_without_sites() {
     let table = stdout(&daemon.ctl(&["top", "-c", "1", "--interval", "1s"]));
     let row = table.lines().nth(1).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(row.starts_with("shop/web api server ") && row.ends_with(" 0 % 10 % < 2 ms < 10 ms 0 B - 7"), "{table}");
-    let line = stdout(&daemon.ctl(&["tap", "-c", "1", "--client", "web"]));
+    let line = stdout(&daemon.ctl(&["tap", "-c", "1", "--from", "web"]));
     assert!(line.contains("web (10.42.1.5)") && line.contains("server's side, refused by rule 2"), "{line}");
 }
 
@@ -272,10 +272,10 @@ fn settings_that_the_mesh_breaks_or_ignores_cause_a_warning() {
     for (command, warning) in [
         ("service add new --http --port 80", ""),
         ("service add new --http --port 80 --port 5432", "the ports 80, 5432 of new must all speak HTTP"),
-        ("service add new --http-set ports=80 --port 80 --port 5432", ""),
+        ("service add new --set ports=80 --port 80 --port 5432", ""),
         ("service add new --port 80 --port 5432 --affinity 1m", ""),
         ("service add new --http --affinity 1m", "--affinity does not apply"),
-        ("service add new --http-set affinity=id --affinity 1m", ""),
+        ("service add new --set affinity=id --affinity 1m", ""),
         ("service set web --affinity 1m", "--affinity does not apply"),
         ("service add old --lb source_hash", "--lb source_hash does not apply"),
         ("service set sticky --http", "--affinity does not apply"),

@@ -91,7 +91,7 @@ fn option(arg: &Arg) -> String {
         help += &listed("One of", arg.get_possible_values().iter().map(|value| value.get_name()));
         help += &listed("Default:", arg.get_default_values().iter().map(|value| value.to_string_lossy()));
     }
-    help += &listed("Older spelling:", arg.get_aliases().into_iter().flatten().map(|alias| format!("--{alias}")));
+    help += &listed("Alias:", arg.get_visible_aliases().into_iter().flatten().map(|alias| format!("--{alias}")));
 
     match (arg.get_short(), arg.get_long()) {
         (Some(short), Some(_)) => format!("- `-{short}`, `{arg}`: {help}\n"),
