@@ -75,16 +75,6 @@ pub(super) fn apply(context: &mut Context<'_>, args: &ApplyArgs) -> CliResult {
 
     let mut notes = accepted.notes.clone();
     notes.extend(mesh_warnings(context, &accepted));
-    // A daemon that gives trials no id has no note on them either.
-    if let Some(trial) = args.confirm
-        && accepted.trial.is_none()
-        && !accepted.effects.is_empty()
-    {
-        notes.push(format!(
-            "this is rolled back after {} s unless you run `overlayctl changes confirm`",
-            trial.as_secs()
-        ));
-    }
 
     print_applied(context.output, &accepted, &notes)?;
     Ok(exit::OK)

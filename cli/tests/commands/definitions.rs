@@ -54,7 +54,9 @@ fn daemon(first_answers: Vec<Answer>) -> (Daemon, Receiver<ChangeSet>) {
             let attempt = version.replace(version.get() + 1);
             first_answers.get(usize::from(attempt)).cloned().unwrap_or_else(|| success(request))
         }
-        Request::Definition(DefinitionRequest::Check(_)) => Ok(vec![Response::DefinitionChanges(ChangeReport::default())]),
+        Request::Definition(DefinitionRequest::Check(_)) => {
+            Ok(vec![Response::DefinitionChanges(ChangeReport::default())])
+        }
         Request::Site(_) | Request::Service(_) => Err(refusal(Code::NotFound)),
         _ => answers::answer(request),
     });

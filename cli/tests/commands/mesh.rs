@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use overlay_control::api::{
-    ApiError, BaseVersion, ChangeReport, ChangeSet, DefinitionAuthor, DefinitionInfo, DefinitionList, DefinitionRequest, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition,
-    SiteRequest, TraceRequest,
+    ApiError, BaseVersion, ChangeReport, ChangeSet, DefinitionAuthor, DefinitionInfo, DefinitionList,
+    DefinitionRequest, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition, SiteRequest,
+    TraceRequest,
 };
 use overlay_control::codes::Code;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
@@ -125,8 +126,12 @@ fn packets(TraceRequest { from, to, port, .. }: &TraceRequest) -> Answer {
 fn stored() -> Vec<DefinitionInfo> {
     let http = KNOWN.map(|(subject, name, text)| (DefinitionKind::of_subject(subject).expect("a kind"), name, text));
     let all = http.into_iter().chain([(DefinitionKind::SERVICE, "web", "{}")]);
-    all.map(|(kind, name, text)| DefinitionInfo { key: DefinitionId::new(kind, name), text: text.to_owned(), base: BaseVersion::Any })
-        .collect()
+    all.map(|(kind, name, text)| DefinitionInfo {
+        key: DefinitionId::new(kind, name),
+        text: text.to_owned(),
+        base: BaseVersion::Any,
+    })
+    .collect()
 }
 
 /// Accepts all changes, and describes each to the test.

@@ -36,7 +36,8 @@ fn daemon_whose_unit_has_changed_is_restarted_only_if_it_is_the_service() {
 
 #[test]
 fn refusal_of_the_successor_reaches_the_user() {
-    let refusal = ApiError::new(Code::Conflict, "it cannot take over", "the daemon is too old", "stop, install, reboot");
+    let refusal =
+        ApiError::new(Code::Conflict, "it cannot take over", "the daemon is too old", "stop, install, reboot");
     let Some(Response::Version(old)) = answers::answer(&Request::Version).expect("an answer").pop() else { panic!() };
     let status = UpgradeStatus { pid: old.pid, failure: Some(refusal), ..UpgradeStatus::default() };
     let daemon = Daemon::current(move |request| match request {
@@ -46,5 +47,8 @@ fn refusal_of_the_successor_reaches_the_user() {
 
     let output = daemon.ctl(&["upgrade"]);
     assert_ne!(code(&output), 0);
-    assert!(["the daemon is too old", "stop, install, reboot"].iter().all(|part| stderr(&output).contains(part)), "{output:?}");
+    assert!(
+        ["the daemon is too old", "stop, install, reboot"].iter().all(|part| stderr(&output).contains(part)),
+        "{output:?}"
+    );
 }

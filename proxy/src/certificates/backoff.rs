@@ -87,7 +87,8 @@ struct SavedFailure {
 
 impl From<SavedFailure> for OrderFailure {
     fn from(saved: SavedFailure) -> Self {
-        let SavedFailure { count, until_ms, why, at_ms, definitions, directory, credentials, kind, advice, fallback } = saved;
+        let SavedFailure { count, until_ms, why, at_ms, definitions, directory, credentials, kind, advice, fallback } =
+            saved;
         let circumstances = OrderInputs { definitions, directory, credentials };
         Self { count, until_ms, why, at_ms, circumstances, kind, advice, fallback }
     }

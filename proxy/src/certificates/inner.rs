@@ -4,7 +4,7 @@
 //! domain, below a root whose key is discarded at once.
 //!
 //! In the *old form*, that of 0.5.0, the inner authority is a root itself, and its key has a second root for all local domains. A proxy
-//! keeps that form while clients may have installed it, or one of its hosts knows no other.
+//! keeps that form while clients may have installed it.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ pub(super) fn has_old_form(authority: &TlsCertificate) -> bool {
     authority.key.cert.len() == 1
 }
 
-/// The inner authority has none, as in 0.5.0, whose proxies write that subject into the certificates that they issue.
+/// The inner authority has none in either form. Its subject is in saved authorities, and in the certificates that they issue.
 fn common_name(authority: &str) -> Option<String> {
     authority.strip_prefix(LOCAL_AUTHORITY).map(|domain| format!("Overlay network names in {domain:.39}"))
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::api::{
-    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionList, PruneRequest, call,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionList,
+    PruneRequest, call,
 };
 use overlay_control::first_names;
 use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, SecretSources};
@@ -96,7 +97,8 @@ pub(crate) struct ActiveDefinitions {
 
 impl ActiveDefinitions {
     pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, CliError> {
-        let DefinitionList { definitions, on_trial, rights, mut notes } = context.call(call::definition::Read { only: None })?;
+        let DefinitionList { definitions, on_trial, rights, mut notes } =
+            context.call(call::definition::Read { only: None })?;
         let current = CurrentDefinitions::new(definitions);
 
         let mut definitions = DefinitionSet::new();

@@ -37,7 +37,6 @@ impl LoginSettings {
     pub(crate) fn has_user_map(&self) -> bool {
         matches!(self.passwords, Some(BasicAuthSettings { format: UserFormat::Map, .. }))
     }
-
 }
 
 /// The name of a Secret or a ConfigMap, with or without its namespace.

@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 
 use super::{HostBuilder, IngressLocation};
 use crate::gateway::{
-    ANY_HOST, AuthSubrequest, BackendTrust, ClientCertificates, IngressLogin, RouteBackend, RouteRule,
-    ServiceTls,
+    ANY_HOST, AuthSubrequest, BackendTrust, ClientCertificates, IngressLogin, RouteBackend, RouteRule, ServiceTls,
 };
 use crate::kubernetes::ingress::annotations::auth::snippet::set_header;
 use crate::kubernetes::ingress::logins::{AuthUrlService, BasicAuthSettings, UserFormat};
