@@ -21,7 +21,7 @@ pub use crate::entry::{
 use crate::matching::RegexOrder;
 use crate::normalise::{CheckedRequest, PathForm};
 use crate::reason::Reason;
-use crate::site::{KeyTable, Site};
+use crate::site::Site;
 use crate::values::{CertificateList, ValidationError};
 
 /// The name of a listener or a site that takes every host.

@@ -4,8 +4,6 @@ use overlay_wire::gossip::sites::SitesEntryKind;
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-pub use crate::closed::{CLOSING_RULE, closed, is_closed, is_refusing};
-
 /// Returns the definition that a placeholder carries.
 #[must_use]
 pub fn original(subject: SitesEntryKind, text: &str) -> Option<&str> {

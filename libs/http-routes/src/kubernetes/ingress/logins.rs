@@ -33,10 +33,6 @@ impl LoginSettings {
         self.service.as_ref().is_some_and(|service| service.snippet == text)
     }
 
-    /// Whether the users are the keys of their Secret.
-    pub(crate) fn has_user_map(&self) -> bool {
-        matches!(self.passwords, Some(BasicAuthSettings { format: UserFormat::Map, .. }))
-    }
 }
 
 /// The name of a Secret or a ConfigMap, with or without its namespace.

@@ -22,7 +22,7 @@ pub(crate) struct IngressPath {
 
 /// The `pathType` of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PathKind {
+pub(crate) enum PathKind {
     /// The whole path.
     Exact,
     /// Whole segments.
@@ -37,7 +37,7 @@ pub enum PathKind {
 
 /// How all paths of one host are matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PathMatching {
+pub(crate) enum PathMatching {
     /// By their types.
     Plain,
     /// The same, but as expressions in the order of their lengths, because one is of the kind [`PathKind::Text`].

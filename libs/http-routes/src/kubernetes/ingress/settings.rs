@@ -75,13 +75,13 @@ impl IngressSettings {
 
 /// TLS to the backends of an Ingress.
 #[derive(Debug, Clone, Default)]
-pub struct UpstreamTls {
+pub(crate) struct UpstreamTls {
     /// The Secret with the proxy's certificate and the backend's authorities.
-    pub secret: Option<String>,
+    pub(crate) secret: Option<String>,
     /// The name that the backend's certificate must have; it is not checked if absent.
-    pub verified_name: Option<String>,
+    pub(crate) verified_name: Option<String>,
     /// The server name that is sent.
-    pub server_name: Option<String>,
+    pub(crate) server_name: Option<String>,
 }
 
 /// The requests of a canary.
