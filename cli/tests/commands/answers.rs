@@ -431,6 +431,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is no longer published".into()],
         },
         Request::Definition(DefinitionRequest::Lost) => Response::LostVersions(lost_versions()),
+        Request::Definition(DefinitionRequest::Trials) => Response::Trials(Vec::new()),
         Request::Edge(_) => Response::Edge(edge()),
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
             has_domain_rules: false,
@@ -491,6 +492,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             })
             .to_vec(),
         )),
+        Request::Ipam(IpamRequest::Remembered) => Response::Ipam(IpamResponse::Remembered(Vec::new())),
         Request::Ipam(IpamRequest::Check { .. }) => Response::Ipam(IpamResponse::Findings(vec![
             IpamFinding { what: "link ov0123456789 belongs to no endpoint".into(), fixed: true, why: None },
             IpamFinding { what: "endpoint web has a lease and no link".into(), fixed: false, why: text("disk full") },

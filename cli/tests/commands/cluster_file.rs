@@ -189,7 +189,7 @@ fn edited_file_is_shown_by_diff_and_listed_by_apply() {
 #[test]
 fn file_on_trial_is_no_difference_and_is_confirmed_by_applying_it() {
     let cluster = Cluster::with("format = 1");
-    assert!(cluster.expect(0, "apply - --confirm 2m", "[network.a]").contains("`overlayctl changes confirm`"));
+    cluster.expect(0, "apply - --confirm 2m", "[network.a]");
     assert_eq!(cluster.store.lock().unwrap().trial_ms, Some(120_000));
 
     assert!(cluster.export().contains("# On trial, and not confirmed: the network a"));

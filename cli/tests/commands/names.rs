@@ -6,7 +6,7 @@ use overlay_control::api::{ApiError, Request, ResolvedAddress, ResolvedName, Res
 use overlay_control::codes::Code;
 
 use crate::answers;
-use crate::support::{Answer, Daemon, code, stderr};
+use crate::support::{Answer, Daemon, code};
 
 /// `app` is in two networks, and shares the second with `db`.
 fn resolve(name: &str) -> Answer {
