@@ -308,7 +308,7 @@ fn recovery() -> RecoveryReport {
         was_issuer: number == 1,
         admitted: time.filter(|_| number == 5),
         cut_off: time.filter(|_| number == 3),
-        too_old: number == 4,
+        too_old: false,
     };
     RecoveryReport {
         hosts: vec![host(2, true), host(3, true), host(4, true), host(1, false), host(5, false)],

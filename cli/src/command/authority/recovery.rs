@@ -171,11 +171,7 @@ fn table(hosts: &[RecoveryHost]) -> TextTable {
         let mut history = Vec::from_iter(host.was_issuer.then(|| "issuer".to_owned()));
         history.extend(host.admitted.map(|time| format!("admitted {}", time.to_short_string())));
         history.extend(host.cut_off.map(|time| format!("cut off {}", time.to_short_string())));
-        let outcome = match (host.kept, host.too_old) {
-            (true, false) => "kept",
-            (true, true) => "too old",
-            (false, _) => "revoked",
-        };
+        let outcome = if host.kept { "kept" } else { "revoked" };
         let subnets = units::list(&host.subnets);
         table.row(vec![host.name.clone(), host.id.to_string(), subnets, outcome.to_owned(), units::list(&history)]);
     }

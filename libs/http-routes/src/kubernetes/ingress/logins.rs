@@ -32,7 +32,6 @@ impl LoginSettings {
     pub(super) fn reads_snippet(&self, text: &str) -> bool {
         self.service.as_ref().is_some_and(|service| service.snippet == text)
     }
-
 }
 
 /// The name of a Secret or a ConfigMap, with or without its namespace.
