@@ -41,8 +41,6 @@ type RegisterTable = BTreeMap<String, VersionRegister>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Definitions {
     tables: BTreeMap<DefinitionKind, Arc<RegisterTable>>,
-    /// Whether a member was last known to run a release without this store. A restarted host relies on it until it knows better.
-    has_older_members: bool,
 }
 
 impl Definitions {
@@ -79,12 +77,6 @@ impl Definitions {
     #[must_use]
     pub fn has_same(&self, other: &Self, kind: DefinitionKind) -> bool {
         self.tables.get(&kind) == other.tables.get(&kind)
-    }
-
-    /// Returns the end of the first trial of a kind that is still running.
-    #[must_use]
-    pub fn next_trial_end(&self, kind: DefinitionKind, now_ms: u64) -> Option<u64> {
-        self.of_kind(kind).filter_map(|entry| entry.trial_end_ms(now_ms)).min()
     }
 
     /// Returns the active versions of all kinds, including removals.

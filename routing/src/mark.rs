@@ -1,7 +1,7 @@
 //! The mark of a first contact: a MAC in the last 8 bytes of its nonce, which tells it from junk before any key agreement.
 //!
 //! Its key comes from the recipient's identity, which members and tokens have, and which never travels in clear. A mark only chooses
-//! a budget and authenticates nobody. Older releases take it for a part of the random nonce.
+//! a budget and authenticates nobody.
 
 use crate::crypto::{first_eight, kdf};
 use crate::identity::IdentityPublic;

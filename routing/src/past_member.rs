@@ -5,13 +5,11 @@ use std::net::SocketAddr;
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
 
-/// The means to reach a host, and what its release can do.
+/// The means to reach a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LastContact {
     /// Its addresses.
     pub endpoints: Vec<SocketAddr>,
-    /// The features in its HOST record; 0 if that was not heard.
-    pub features: u64,
 }
 
 /// A host that has been a member at some time since a given moment.

@@ -27,8 +27,6 @@ pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 pub const HISTORY: usize = 16;
 /// The most bytes of rules in those revisions together; the oldest make room.
 pub const HISTORY_BYTES: usize = 4 << 20;
-/// The beginning of a text that only names a policy by its hash, because the policy is too long for records.
-pub(crate) const NOTICE_PREFIX: &str = "overlay policy 2\ndocument ";
 /// How long to wait before retrying rules that the kernel refused.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -64,13 +62,6 @@ pub struct ClusterPolicy {
     pub author: HostId,
     /// The text.
     pub text: String,
-}
-
-impl ClusterPolicy {
-    /// Whether the text only names the policy. An older release may have saved such a notice.
-    pub(crate) fn is_notice(&self) -> bool {
-        self.text.starts_with(NOTICE_PREFIX)
-    }
 }
 
 /// Rules and their revision. If there are no rules, each host's own policy applies.
@@ -260,7 +251,6 @@ impl PolicyTracker {
     pub fn restore(saved: SavedPolicy, unix_now: u64, now: Instant) -> Self {
         let newest = saved
             .newest
-            .filter(|policy| !policy.is_notice())
             .map(|policy| TrackedRevision::restore(policy, saved.deadline, saved.has_lapsed, unix_now, now));
         let replaced = saved.replaced.into_iter();
         let replaced = replaced
@@ -477,25 +467,6 @@ impl PolicyTracker {
         let trial =
             trial_secs.map(|seconds| PolicyTrial { seconds, written: unix_now, previous: self.last_confirmed() });
         PolicyDocument { made, rules, trial }
-    }
-
-    /// The document with which a writer of an older release republishes the newest policy after its author lost the permission.
-    /// It contains only what all writers know, so they all produce the same document.
-    #[must_use]
-    pub fn adoption(&self) -> Option<PolicyDocument> {
-        let newest = self.newest.as_ref()?;
-        let document = newest.document.as_ref().ok()?;
-        let Some(trial) = &document.trial else {
-            let made = RevisionOrigin::Confirmed(newest.policy.revision);
-            return Some(PolicyDocument { made, rules: document.rules.clone(), trial: None });
-        };
-        let previous = trial.previous.as_ref();
-        // A trial that is still running is not adopted, because that would confirm it.
-        newest.has_lapsed.then(|| PolicyDocument {
-            made: RevisionOrigin::RolledBack(previous.map_or(0, |previous| previous.revision)),
-            rules: previous.map(|previous| previous.rules.clone()),
-            trial: None,
-        })
     }
 
     /// The newest rules that are not on trial.

@@ -66,7 +66,7 @@ pub enum DnsRelayAction {
 }
 
 impl DnsRelayAction {
-    /// The header's reserved bit (RFC 1035, section 4.1.1) tells apart the two meanings of a code. Older releases ignore it.
+    /// The header's reserved bit (RFC 1035, section 4.1.1) tells apart the two meanings of a code.
     const RESERVED_BIT: u8 = 0x40;
     const SERVFAIL: u8 = 2;
     const REFUSED: u8 = 5;

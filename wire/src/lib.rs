@@ -36,6 +36,7 @@ pub mod packet;
 pub mod policy;
 pub mod prefix;
 pub mod relay;
+pub mod release;
 pub mod replay;
 pub mod rewrite;
 pub mod service;

@@ -141,7 +141,7 @@ impl DefinitionEntry {
         self.trial.is_some_and(|trial| trial.end_ms <= now_ms)
     }
 
-    /// Returns the id by which administrators know its trial. For a trial from an older release, that is made from its end.
+    /// Returns the id by which administrators know its trial. For a trial without a branch, that is made from its end.
     #[must_use]
     pub fn trial_name(&self) -> Option<TrialId> {
         let stated_end_ms = self.trial_id()?;
@@ -188,7 +188,7 @@ impl DefinitionEntry {
         match history::marked_rank(history) {
             Some(marked) => marked.min(*rank),
             None if self.lasting_branch().is_none() => *imported_rank,
-            // This includes the trials of older releases, which do not state their base's rank.
+            // This includes the trials that were signed without a rank mark, and so do not state their base's rank.
             None => *rank,
         }
     }
@@ -199,7 +199,7 @@ impl DefinitionEntry {
     pub(super) fn tie_breaker(&self, now_ms: u64) -> (u64, Option<&str>) {
         let is_reverted = self.is_reverted(now_ms);
         if is_reverted && !self.has_rank_mark() {
-            // The trial of an older release counts at its own rank, and must not win there.
+            // A trial without a rank mark counts at its own rank, and must not win there.
             (0, None)
         } else if self.key().kind != DefinitionKind::POLICY {
             (0, self.text_at(now_ms))
@@ -239,7 +239,7 @@ impl DefinitionEntry {
             return Some(*own);
         }
 
-        // On older releases, a trial takes a step on its author's branch.
+        // A trial without a rank mark has taken a step on its author's branch.
         if !self.has_rank_mark() && own.length > 1 {
             return Some(VersionBranch { length: own.length - 1, ..*own });
         }
@@ -259,7 +259,7 @@ impl DefinitionEntry {
         Self { trial: self.trial.map(|trial| TrialTimes { end_ms, ..trial }), ..self.clone() }
     }
 
-    /// Returns its timestamp in the older formats that have no trials. To those, the end of a trial must look like a new version.
+    /// Returns the time by which conflicts over addresses are settled. The lapse of a trial counts as a new version.
     #[must_use]
     pub fn plain_timestamp(&self, now_ms: u64) -> u64 {
         self.version.at_ms.saturating_add(self.has_lapsed(now_ms).into())
@@ -267,7 +267,7 @@ impl DefinitionEntry {
 
     /// Whether this version was made with knowledge of another, and so replaces it without a loss.
     ///
-    /// Older releases record no history. Where one of their versions is involved, the newer simply replaces the older.
+    /// An imported version has no history. Where one is involved, the newer simply replaces the older.
     #[must_use]
     pub fn supersedes(&self, other: &Self) -> bool {
         if self.precedence() <= other.precedence() {

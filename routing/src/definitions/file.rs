@@ -1,7 +1,7 @@
 //! The contents of the state files: that of the versions, and that of the ends which their trials have on this host.
 //!
 //! ```text
-//! cluster id (32) | flags u8 | { length u32 | version with signature }*
+//! cluster id (32) | unused u8 | { length u32 | version with signature }*
 //! { stated end u64 | end on this host u64, or 0 }*
 //! ```
 //!
@@ -13,8 +13,6 @@ use overlay_wire::codec::{DecodeError, Reader};
 
 use super::Definitions;
 use super::entry::DefinitionEntry;
-
-const HAS_OLDER_MEMBERS: u8 = 1;
 
 /// The reason why saved definitions were not loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +30,7 @@ impl Definitions {
     #[must_use]
     pub fn encode(&self, cluster: &[u8; 32]) -> Vec<u8> {
         let mut out = cluster.to_vec();
-        out.push(if self.has_older_members { HAS_OLDER_MEMBERS } else { 0 });
+        out.push(0);
 
         for entry in self.entries() {
             let bytes = entry.encode();
@@ -52,8 +50,9 @@ impl Definitions {
             return Err(DefinitionFileError::OtherCluster);
         }
 
-        let has_older_members = reader.u8("flags")? & HAS_OLDER_MEMBERS != 0;
-        let mut definitions = Self { has_older_members, ..Self::default() };
+        reader.u8("unused byte")?;
+
+        let mut definitions = Self::default();
         while !reader.rest().is_empty() {
             let length = reader.u32("version length")?;
             let entry = DefinitionEntry::decode(reader.bytes("version", length as usize)?)?;

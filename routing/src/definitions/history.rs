@@ -7,7 +7,6 @@
 //! a *rank mark*, a branch of length zero, just before its own branch. A trial of the policy lacks its base's exact text, which decides
 //! between equal ranks. So it has a *text mark* before the rank mark, with the first bytes of that text.
 //!
-//! Releases before 0.6.0 pass all of them on like any other branch.
 
 use overlay_wire::definition::{MAX_BRANCHES, TrialId, VersionBranch};
 

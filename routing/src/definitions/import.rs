@@ -1,4 +1,6 @@
-//! Versions from releases up to 0.3.0, which have no store. They carry only a timestamp or a revision, so the newer replaces the older.
+//! Versions that come from outside the store: from a host's configuration, from its saved policy, or from migrated state.
+//!
+//! They carry only a timestamp or a revision, so the newer replaces the older.
 
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use overlay_wire::gossip::services::takes_effect_in;
 use super::Definitions;
 use super::entry::DefinitionEntry;
 
-/// A version from the records or files of an older release. The caller has checked its text and its publisher's right.
+/// A version without a history or a signature. The caller has checked its author's right.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedVersion {
     /// The definition.
@@ -34,10 +36,6 @@ impl ImportedVersion {
         let at_ms = if key.kind == DefinitionKind::POLICY { now_ms } else { rank };
 
         let is_new = match known.register(&key).map(|register| register.newest().version()) {
-            // Older hosts repeat what they were told, and some of their formats cannot express a trial.
-            Some(newest) if newest.content.trial.is_some() && !key.kind.is_http() => {
-                rank > newest.rank.saturating_add(1)
-            }
             Some(newest) => (rank, &content) > (newest.rank, &newest.content),
             // Its removal may have been forgotten.
             None => at_ms >= known.horizon_ms(),
@@ -58,10 +56,10 @@ impl ImportedVersion {
 }
 
 impl Definitions {
-    /// Adds versions from the state files of an older release, if they are new.
+    /// Adds the versions that outrank the known ones.
     pub fn import(&mut self, imports: impl IntoIterator<Item = ImportedVersion>, now_ms: u64) {
         for import in imports {
-            // The file's copy of the active version may lack the settings of a later release.
+            // A copy of the active version may lack some of its settings.
             if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {
                 continue;
             }
@@ -69,11 +67,5 @@ impl Definitions {
             let entry = import.into_entry(self, now_ms);
             self.extend(entry.map(Arc::new));
         }
-    }
-
-    /// Returns the definitions of a host without the file. It may just have been upgraded, so it expects older members.
-    #[must_use]
-    pub fn without_file() -> Self {
-        Self { has_older_members: true, ..Self::default() }
     }
 }

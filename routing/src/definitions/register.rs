@@ -113,7 +113,7 @@ impl VersionRegister {
         let rank = if entry.is_running(now_ms) {
             entry.version().rank
         } else if is_taken_back && self.has_successor_of_base(entry) {
-            // Ranks say the same, except for the trials of older releases.
+            // Ranks say the same, except for trials without a rank mark.
             0
         } else {
             entry.lasting_rank()

@@ -70,25 +70,6 @@ impl DefinitionReplica {
         self.trust_epoch
     }
 
-    pub(crate) fn has_older_members(&self) -> bool {
-        self.definitions.has_older_members
-    }
-
-    pub(crate) fn set_older_members(&mut self, count: usize) {
-        if self.has_older_members() != (count > 0) {
-            self.definitions.has_older_members = count > 0;
-            self.generation += 1;
-        }
-    }
-
-    /// Adds the definitions of an earlier run.
-    pub(crate) fn load(&mut self, saved: &Definitions) {
-        self.merge(saved.entries().cloned());
-
-        // A host without definitions has published none, so it can wait until it meets an older member.
-        self.definitions.has_older_members |= saved.has_older_members && !self.is_empty();
-    }
-
     pub(crate) fn set_signers(&mut self, signers: DefinitionSigners) {
         if signers != self.signers {
             self.signers = signers;

@@ -155,7 +155,7 @@ fn change_by_a_slow_clock_still_replaces_its_base() {
 }
 
 #[test]
-fn older_release_replaces_by_time_and_its_echo_changes_nothing() {
+fn imported_version_replaces_by_time_and_a_copy_changes_nothing() {
     let mut host = Host::new(0);
     let first = host.write("new", 10);
     host.import("old", 20);
@@ -193,7 +193,7 @@ fn endorsed_echo_of_the_winner_does_not_hide_a_loss() {
     importer.import("compress", 2);
     importer.replica.endorse(signing_key(&importer.identity), 3);
 
-    host.replica.load(importer.replica.definitions());
+    host.replica.merge(importer.replica.definitions().entries().cloned());
     assert_eq!(host.lost(), ["deny"]);
 }
 
@@ -259,20 +259,9 @@ fn forgotten_removal_cannot_be_undone_by_a_replay() {
 
     let mut returning = Host::new(1);
     returning.replica.merge([Arc::clone(&removed), kept]);
-    returning.replica.load(host.replica.definitions());
+    returning.replica.merge(host.replica.definitions().entries().cloned());
     returning.replica.endorse(signing_key(&returning.identity), now_ms);
     assert_eq!(returning.replica.unconfirmed(now_ms).collect::<Vec<_>>(), [&removed]);
-}
-
-#[test]
-fn host_without_the_file_expects_older_members_only_if_it_has_imported_something() {
-    let mut host = Host::new(0);
-    host.replica.load(&Definitions::without_file());
-    assert!(!host.replica.has_older_members());
-
-    host.import("old", 1);
-    host.replica.load(&Definitions::without_file());
-    assert!(host.replica.has_older_members());
 }
 
 #[test]
@@ -305,7 +294,7 @@ proptest! {
                 written.push(hosts[to].write(&format!("{number:02}"), now_ms));
             } else {
                 let definitions = hosts[from].replica.definitions().clone();
-                hosts[to].replica.load(&definitions);
+                hosts[to].replica.merge(definitions.entries().cloned());
             }
         }
 

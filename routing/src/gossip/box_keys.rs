@@ -82,7 +82,7 @@ impl BoxKeys {
         }
     }
 
-    /// Takes over the age of a predecessor's key. Older releases do not tell it.
+    /// Takes over the age of a predecessor's key.
     pub(super) fn inherit_age(&mut self, age: Option<Duration>, now: Instant) {
         let nearly_spent = self.current.lifetime() - self.current.jitter(UNKNOWN_AGE_JITTER);
         self.created_at = before(now, age.unwrap_or(nearly_spent));

@@ -95,17 +95,6 @@ pub enum GossipError {
     /// The certificate belongs to another host.
     #[error("the certificate belongs to an identity other than this host's")]
     ForeignCertificate,
-    /// This host may not publish a policy.
-    #[error("this host's certificate does not carry permission to publish a policy")]
-    NoPolicyRight,
-    /// A policy of this or a higher revision is known.
-    #[error("revision {revision} is not above revision {known}, which is known already")]
-    OldRevision {
-        /// The revision given.
-        revision: u64,
-        /// The highest revision known.
-        known: u64,
-    },
     /// The saved decisions about trust are damaged, or of a later release.
     #[error("the saved list of retired keys and revocations cannot be read: {0}")]
     SavedDecisions(overlay_wire::codec::DecodeError),

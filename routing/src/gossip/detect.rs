@@ -14,7 +14,6 @@ use rand_core::Rng as _;
 use super::indirect_state::DatagramPath;
 use super::peer::{FailureVerification, INDIRECT_PROBE_RATE, LossHistory, ProbeStage};
 use super::peers::GossipPeers;
-use super::replacement;
 use super::transport::GossipTransport;
 use super::view::{DownReason, GossipEvent, MemberState};
 
@@ -389,11 +388,6 @@ pub(super) fn clear_suspicions(peers: &mut GossipPeers, now: Instant) {
 
 /// Notes the plain status that came with a probe or its answer.
 pub(super) fn note_plain(transport: &mut GossipTransport, host: HostId, plain: PlainStatus) {
-    // An older member withdraws its status for a moment when this host's box key changes, with plain packets still under way.
-    let is_paused = transport.peers.get(&host).is_some_and(|peer| replacement::pauses_plain(transport, peer));
-    if is_paused && plain == PlainStatus::Unknown {
-        return;
-    }
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.their_plain_status != plain {
         peer.their_plain_status = plain;

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::document::{ChunkHash, ChunkMessage, DocumentHead, FAN_OUT, ShardLimits};
 use overlay_wire::gossip::{GossipMessage, RecordKey, RecordKind};
 
@@ -21,14 +20,12 @@ use super::store::RecordStore;
 use super::transport::GossipTransport;
 use super::view::MemberState;
 
-/// The most chunks of all members' documents together, apart from policies: 256 MiB of memory at worst.
+/// The most chunks of all members' documents together: 256 MiB of memory at worst.
 const MAX_CHUNKS: usize = 131_072;
 /// Bytes of chunks sent to all members together. A member that gets no answer asks another.
 const SERVE_RATE: Rate = Rate { per_second: 2 << 20, burst: 4 << 20 };
 /// The first and the longest wait for an answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// The sample size when looking for a random member that supports documents.
-const SOURCE_SAMPLE_SIZE: usize = 4;
 
 /// The documents of all members, this host included, by the key of their DOCUMENT record.
 pub(super) struct DocumentStore {
@@ -71,11 +68,6 @@ pub struct MissingDocument {
 /// The key of the record that names an owner's document of one kind.
 pub(super) fn document_key(owner: HostId, kind: RecordKind) -> RecordKey {
     RecordKey { owner, kind: RecordKind::DOCUMENT, shard: kind.0 }
-}
-
-/// Whether a member reads documents; `None` until its HOST record has arrived.
-pub(super) fn reads_documents(store: &RecordStore, host: HostId) -> Option<bool> {
-    store.host_body(host).map(|body| body.features & FEATURE_DOCUMENTS != 0)
 }
 
 /// The body of the record that names these chunks; empty if there are none.
@@ -153,7 +145,7 @@ impl DocumentStore {
             let Some(fetch) = self.fetches.get_mut(key) else { return false };
             fetch.has_space = has_space;
             // The owner and other members take turns.
-            fetch.source = pick_other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
+            fetch.source = transport.random_reachable(1, key.owner).pop().filter(|_| fetch.source == Some(key.owner));
             self.advance(transport, store, *key, now)
         });
         due
@@ -183,7 +175,7 @@ impl DocumentStore {
     fn has_space_for(&self, key: RecordKey) -> bool {
         let counts = |other: &RecordKey| *other == key || self.fetches.get(other).is_none_or(|fetch| fetch.has_space);
         let chunks = self.held.iter().filter(|(other, _)| counts(other)).map(|(_, it)| usize::from(it.head.count));
-        key.shard == RecordKind::POLICY.0 || chunks.sum::<usize>() <= MAX_CHUNKS
+        chunks.sum::<usize>() <= MAX_CHUNKS
     }
 
     /// Stores the document if it is complete, and asks for more chunks otherwise. Returns whether the store's shards have changed.
@@ -214,7 +206,7 @@ impl DocumentStore {
         fetch.retry_at = now + (RETRY.0 * (1 << (fetch.unanswered / 2).min(8))).min(RETRY.1);
         fetch.unanswered = fetch.unanswered.saturating_add(1);
         let owner = transport.peers.get(&key.owner).filter(|peer| peer.state == MemberState::Up).map(|peer| peer.host);
-        fetch.source = fetch.source.or(owner).or_else(|| pick_other_source(transport, store, key.owner));
+        fetch.source = fetch.source.or(owner).or_else(|| transport.random_reachable(1, key.owner).pop());
         if let Some(source) = fetch.source {
             transport.send(source, &GossipMessage::Pieces(ChunkMessage::Request(key, missing)));
         }
@@ -242,12 +234,4 @@ impl DocumentStore {
             transport.send(host, &GossipMessage::Pieces(ChunkMessage::Piece(key, chunk.clone())));
         }
     }
-}
-
-/// A member other than the owner that may have its chunks.
-fn pick_other_source(transport: &mut GossipTransport, store: &RecordStore, owner: HostId) -> Option<HostId> {
-    transport
-        .random_reachable(SOURCE_SAMPLE_SIZE, owner)
-        .into_iter()
-        .find(|host| reads_documents(store, *host) == Some(true))
 }

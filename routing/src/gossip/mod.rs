@@ -92,7 +92,7 @@ pub use paths::DataPath;
 pub use presence::{PresenceCheck, PresenceReport, PresenceTarget};
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use relaying::{RelaySettings, StreamTarget};
-pub use replication::{DeliveryOutcome, MirrorScope};
+pub use replication::DeliveryOutcome;
 pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use trust::ExpiredMembers;

@@ -1,16 +1,10 @@
 //! The networks of the cluster, merged from all members' announcements and from the definitions.
-//!
-//! Older releases know only announcements. For them a mirror announces defined networks as if it took part. It does so in records of
-//! their own, with a mark that older releases ignore.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::body::BodyError;
-use overlay_wire::gossip::networks::{MAX_NETWORK_SHARDS, MAX_NETWORKS};
-use overlay_wire::gossip::record::MAX_BODY_BYTES;
 use overlay_wire::gossip::{HostBody, NetworkEntry, NetworksBody, RecordKind};
 
 use super::outbox::Outbox;
@@ -20,7 +14,7 @@ use crate::networks::{ClusterNetworks, DefinedNetwork, NetworkAnnouncement};
 use crate::ownership::PrefixOwner;
 use crate::rib::Rib;
 
-/// The extension of a record whose owner only mirrors its networks.
+/// The extension of a record in which 0.6.0 only repeats defined networks. Its owner takes no part in them.
 const MIRROR_MARK: &[u8] = &[1];
 
 /// This host's networks and those of the whole cluster.
@@ -28,8 +22,6 @@ const MIRROR_MARK: &[u8] = &[1];
 pub(super) struct NetworkTable {
     own_networks: BTreeMap<String, NetworkEntry>,
     defined: BTreeMap<String, DefinedNetwork>,
-    /// The defined networks that this host announces for older members.
-    mirrored: BTreeMap<String, NetworkEntry>,
     networks: Arc<ClusterNetworks>,
 }
 
@@ -43,45 +35,11 @@ impl NetworkTable {
         self.own_networks.clone_from(networks);
     }
 
-    pub(super) fn own(&self) -> &BTreeMap<String, NetworkEntry> {
-        &self.own_networks
-    }
-
     /// Replaces the defined networks, with effect from the next rebuild. Returns whether anything has changed.
-    pub(super) fn set_defined(
-        &mut self,
-        defined: BTreeMap<String, DefinedNetwork>,
-        is_mirrored: impl Fn(&DefinedNetwork) -> bool,
-    ) -> bool {
-        let mut mirrored = BTreeMap::new();
-        for (name, network) in defined.iter().filter(|(_, network)| is_mirrored(network)) {
-            mirrored.insert(name.clone(), NetworkEntry { options: network.options.clone(), blocks: Vec::new() });
-        }
-
-        let has_changed = defined != self.defined || mirrored != self.mirrored;
+    pub(super) fn set_defined(&mut self, defined: BTreeMap<String, DefinedNetwork>) -> bool {
+        let has_changed = defined != self.defined;
         self.defined = defined;
-        self.mirrored = mirrored;
         has_changed
-    }
-
-    /// Returns the record bodies for this host's networks, followed by as many mirrored ones as fit.
-    pub(super) fn bodies(&self, own: &BTreeMap<String, NetworkEntry>) -> Result<Vec<Vec<u8>>, BodyError> {
-        let mut bodies = NetworksBody::pack(own)?;
-        let mut waiting = self.mirrored.iter().filter(|(name, _)| !own.contains_key(*name)).peekable();
-
-        while waiting.peek().is_some() && bodies.len() < MAX_NETWORK_SHARDS {
-            let mut body = NetworksBody { networks: BTreeMap::new(), extension: MIRROR_MARK.to_vec() };
-            while let Some(&(name, network)) = waiting.peek() {
-                body.networks.insert(name.clone(), network.clone());
-                if body.networks.len() > MAX_NETWORKS || body.encode().len() > MAX_BODY_BYTES {
-                    body.networks.remove(name);
-                    break;
-                }
-                waiting.next();
-            }
-            bodies.push(body.encode());
-        }
-        Ok(bodies)
     }
 
     /// Merges the members' announcements.

@@ -64,6 +64,8 @@ pub(super) struct Peer {
     pub(super) frozen_prefixes: BTreeSet<Prefix>,
     /// Whether its certificate has expired, and this host cuts such members off.
     pub(super) is_expired_and_cut_off: bool,
+    /// Its release, if that is too old. It then has no channel and no routes.
+    pub(super) refused_release: Option<String>,
     pub(super) host: HostId,
     pub(super) state: MemberState,
     pub(super) since: Instant,
@@ -246,6 +248,7 @@ impl Peer {
             cert_status: CertificateStatus::Full,
             frozen_prefixes: BTreeSet::new(),
             is_expired_and_cut_off: false,
+            refused_release: None,
             host: member.host_id(),
             member,
             state: MemberState::New,
@@ -323,7 +326,7 @@ impl Peer {
     pub(super) fn last_contact(&self) -> LastContact {
         // A datagram can come from port 0, which cannot be called or saved.
         let endpoints = self.candidates().into_iter().filter(|address| address.port() != 0).collect();
-        LastContact { endpoints, features: self.features }
+        LastContact { endpoints }
     }
 
     /// Adds addresses at which it may be found, dropping the oldest if there are too many.

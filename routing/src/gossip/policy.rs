@@ -1,9 +1,6 @@
 //! The cluster's policy, as read from its current version among the definitions.
 
-pub(super) mod older_releases;
-
 use overlay_wire::definition::VersionId;
-use overlay_wire::membership::PolicyStatus;
 
 use super::outbox::Outbox;
 use super::view::GossipEvent;
@@ -17,8 +14,6 @@ pub(super) struct CurrentPolicy {
     current: Option<ClusterPolicy>,
     /// The version that it was read from.
     version: Option<VersionId>,
-    /// Whether this host has published it for older releases.
-    pub(super) is_mirrored: bool,
 }
 
 impl CurrentPolicy {
@@ -46,19 +41,6 @@ impl CurrentPolicy {
             (None, None) => return,
         };
         outbox.emit(GossipEvent::PolicyChanged(Box::new(policy.clone())));
-        *self = Self { current: Some(policy), version, is_mirrored: false };
-    }
-
-    /// The chunks of the current policy, if it needs a document. A new revision has most of them too.
-    pub(super) fn chunks(&self) -> Vec<Vec<u8>> {
-        self.current.as_ref().map(|policy| older_releases::split_into_chunks(&policy.text)).unwrap_or_default()
-    }
-
-    /// Returns a member's status in the terms of this release.
-    pub(super) fn normalise_status(&self, status: PolicyStatus) -> PolicyStatus {
-        match &self.current {
-            Some(policy) => older_releases::normalise_status(status, policy),
-            None => status,
-        }
+        *self = Self { current: Some(policy), version };
     }
 }

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::body::{
-    BodyError, FEATURE_NAT, MAX_CERTIFIED_HOST_BODY_BYTES, MAX_ENDPOINTS, MAX_ROUTES_PER_RECORD,
+    BodyError, CONSTANT_FEATURES, FEATURE_NAT, MAX_CERTIFIED_HOST_BODY_BYTES, MAX_ENDPOINTS, MAX_ROUTES_PER_RECORD,
 };
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody};
 use overlay_wire::membership::SignedCertificate;
 
 use super::PROTOCOL_VERSIONS;
 use super::config::{GossipError, OwnHost};
-use super::documents::document_key;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::reflexive::ReflexiveAddresses;
@@ -146,7 +145,7 @@ impl RecordPublisher {
             encapsulation: own.encapsulation,
             mtu: own.mtu,
             versions: PROTOCOL_VERSIONS,
-            features: own.features | nat,
+            features: own.features | nat | CONSTANT_FEATURES,
             software: own.software.clone(),
             endpoints,
             prefixes: own.prefixes.clone(),
@@ -198,8 +197,7 @@ impl RecordPublisher {
             outbox.counters.records_refused += 1;
             return ReturnedRecordAction::Done;
         }
-        let outlives_a_run = matches!(key.kind, RecordKind::POLICY | RecordKind::ISSUER | RecordKind::REISSUED)
-            || key == document_key(key.owner, RecordKind::POLICY);
+        let outlives_a_run = matches!(key.kind, RecordKind::ISSUER | RecordKind::REISSUED);
         if outlives_a_run && is_valid_body(&record) {
             // Cluster-wide records that this host published in an earlier run stay published.
             self.next_version = self.next_version.max(record.version.saturating_add(1));

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_NAT, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::reach::{MAX_RELAYS, ReachBody};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::relay::StreamId;
@@ -142,9 +142,6 @@ impl RelayState {
     /// The streams that are needed now. All hosts take listeners in the same order, so that two without UDP have a relay in common.
     pub(super) fn needed_streams(&self, peers: &GossipPeers, now: Instant) -> Vec<StreamTarget> {
         let (mut needed, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
-        if !self.has_feature(FEATURE_INDIRECT_PATHS) {
-            return needed;
-        }
         for at in listeners {
             let missing = || peers.values().filter(|peer| peer.lacks_direct_path(now));
             let there = missing().filter(|peer| peer.candidates().iter().any(|known| known.ip() == at.ip()));

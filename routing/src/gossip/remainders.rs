@@ -1,6 +1,6 @@
 //! Labels and tags that are too large for one record. The entry keeps what fits, and a marker with the hash of the remainder.
 //!
-//! Remainders travel in a document of their own. Older releases see the part that fits, and the marker as one more label or key.
+//! Remainders travel in a document of their own. The record has the part that fits, and a marker as one more label or key.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

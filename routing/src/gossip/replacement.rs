@@ -4,21 +4,16 @@
 //! 1. This host accepts the next key for [`SETTLE_TIME`], and then publishes it in its HOST record.
 //! 2. A member seals with the new key as soon as it has the record, and accepts the former one during an overlap.
 //! 3. This host changes over [`SETTLE_TIME`] after the member has, and wipes the former secret when the overlap ends.
-//!
-//! An older release takes the record for a restart. It drops the former keys at once, refuses plain packets until it has probed this
-//! host, and forgets its subscriptions. So this host sends it no plain packets meanwhile, changes over at once, and subscribes again.
 
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::{GossipMessage, PlainStatus, Record};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 use zeroize::Zeroizing;
 
 use super::box_keys::{BoxKey, ReplacementStage};
-use super::indirect_state::IndirectPath;
 use super::pair::PairChannel;
 use super::peer::Peer;
 use super::transport::GossipTransport;
@@ -28,11 +23,6 @@ use super::view::GossipEvent;
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Peer {
-    /// Whether it takes a new box key for a restart.
-    pub(super) fn sees_new_key_as_restart(&self) -> bool {
-        self.features & FEATURE_KEY_REPLACEMENT == 0
-    }
-
     /// Whether it has just replaced its own box key.
     fn is_in_overlap(&self) -> bool {
         self.channel.as_ref().and_then(PairChannel::their_former_box_key).is_some()
@@ -41,7 +31,7 @@ impl Peer {
 
 /// Whether packets to a member must take WireGuard for now. Two replacements at once make more GRE keys than workers accept.
 pub(super) fn pauses_plain(transport: &GossipTransport, peer: &Peer) -> bool {
-    transport.box_keys.is_replacing() && (peer.sees_new_key_as_restart() || peer.is_in_overlap())
+    transport.box_keys.is_replacing() && peer.is_in_overlap()
 }
 
 /// The plain status that a member can be relied on to have heard.
@@ -51,7 +41,7 @@ pub(super) fn acked_plain_status(transport: &GossipTransport, peer: &Peer) -> Pl
 
 /// Makes the next key and accepts it, if the current one is due and the moment is good.
 pub(super) fn prepare_if_due(transport: &mut GossipTransport, now: Instant) {
-    let is_due = transport.relaying.has_feature(FEATURE_KEY_REPLACEMENT) && transport.box_keys.is_due(now);
+    let is_due = transport.box_keys.is_due(now);
     if !is_due || (would_lose_packets(transport) && !transport.box_keys.is_overdue(now)) {
         return;
     }
@@ -69,16 +59,10 @@ pub(super) fn prepare_if_due(transport: &mut GossipTransport, now: Instant) {
     transport.outbox.emit(GossipEvent::ChannelsChanged);
 }
 
-/// Whether an older member may be at either end of a hop to a relay, or a member's new GRE key is still being applied. An older
-/// member closes such a hop for a round trip, and nothing that this host sends can prevent that.
+/// Whether a member's new GRE key is still being applied.
 fn would_lose_packets(transport: &GossipTransport) -> bool {
-    let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());
-    let is_relayed =
-        |peer: &Peer| peer.reach.is_relayed || matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
-    let is_older = |peer: &Peer| peer.sees_new_key_as_restart() && peer.features & FEATURE_INDIRECT_PATHS != 0;
     let is_plain = |peer: &Peer| matches!(peer.their_plain_status, PlainStatus::Gre | PlainStatus::Ipip);
-    (reachable().any(is_relayed) && reachable().any(is_older))
-        || reachable().any(|peer| is_plain(peer) && peer.is_in_overlap())
+    transport.peers.values().any(|peer| peer.state.is_reachable() && is_plain(peer) && peer.is_in_overlap())
 }
 
 /// Sends the new HOST record to the members that do not use its key yet, with a probe whose answer shows that they do.
@@ -100,9 +84,6 @@ pub(super) fn switch_to_new_key(transport: &mut GossipTransport, host: HostId, u
     if peer.channel.as_ref().and_then(PairChannel::confirmed).is_none() {
         // It may not know the new GRE key, so plain packets wait until it has answered a probe.
         peer.acked_plain_status = PlainStatus::Unknown;
-    } else if peer.sees_new_key_as_restart() {
-        // It could not read the probe that is under way.
-        peer.probe = None;
     }
     transport.update_channel(host, |pair, _, _| pair.switch_to_next(until));
 }

@@ -20,7 +20,6 @@ use overlay_wire::definition::message::{
     DefinitionMessage, IdSubtree, MAX_REQUESTS, OfferReply, SyncRequest, SyncResponse,
 };
 use overlay_wire::gossip::GossipMessage;
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 
 pub use self::delivery::DeliveryOutcome;
 use self::delivery::{DeliveryTracker, PendingAcks};
@@ -45,17 +44,6 @@ const FIRST_CONTACT_TIME: Duration = Duration::from_secs(2);
 /// The interval at which removals are counted.
 pub(super) const COMPACTION_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The definitions that this host also publishes in the records of older releases.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MirrorScope {
-    /// None, because no member needs them or this host lacks the permission.
-    Nothing,
-    /// Those that were written on this host.
-    Own,
-    /// All. A few hosts do this, so that older members also get the definitions of absent authors.
-    All,
-}
-
 /// The budget that a received datagram counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DatagramBudget {
@@ -78,7 +66,6 @@ pub(super) struct DefinitionReplicator {
     started: Instant,
     /// The next look at the number of removals.
     pub(super) compact_at: Instant,
-    pub(super) mirror: MirrorScope,
     /// The generation that the last event reported.
     reported_generation: u64,
 }
@@ -97,7 +84,6 @@ impl DefinitionReplicator {
             greeting_budget: Bucket::full(GREETING_RATE, now),
             started: now,
             compact_at: now + COMPACTION_INTERVAL,
-            mirror: MirrorScope::Nothing,
             reported_generation: 0,
         }
     }
@@ -200,7 +186,7 @@ impl DefinitionReplicator {
 
     fn request_trial_times(&self, transport: &mut GossipTransport, host: HostId) {
         let requests: Vec<SyncRequest> = self.trials.estimates().take(MAX_REQUESTS).map(SyncRequest::Trial).collect();
-        if !requests.is_empty() && transport.peers.get(&host).is_some_and(supports_trial_timers) {
+        if !requests.is_empty() {
             send(transport, host, DefinitionMessage::Requests(0, requests));
         }
     }
@@ -253,25 +239,13 @@ impl DefinitionReplicator {
     }
 }
 
-/// Whether a member is known to run a release without the store.
-pub(super) fn runs_older_release(peer: &Peer) -> bool {
-    peer.channel.is_some() && peer.features & FEATURE_DEFINITIONS == 0
-}
-
-/// Whether a member has the store and is reachable.
+/// Whether a member is reachable, and has a channel.
 fn is_replicating(peer: &Peer) -> bool {
-    peer.features & FEATURE_DEFINITIONS != 0 && peer.state.is_reachable()
-}
-
-/// Whether a member understands [`SyncRequest::Trial`].
-fn supports_trial_timers(peer: &Peer) -> bool {
-    peer.features & FEATURE_TRIALS != 0
+    peer.channel.is_some() && peer.state.is_reachable()
 }
 
 fn random_members(transport: &mut GossipTransport, count: usize) -> Vec<HostId> {
-    // Draw more than needed, because some may run an older release.
-    let sample = transport.random_reachable(4 * count, transport.host());
-    sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(is_replicating)).take(count).collect()
+    transport.random_reachable(count, transport.host())
 }
 
 fn offer(transport: &mut GossipTransport, replica: &DefinitionReplica, host: HostId, reply: OfferReply) {

@@ -25,7 +25,7 @@ const VERSION_MARGIN: u64 = 1 << 10;
 pub struct SavedGossip {
     pub(super) boot_epoch: u64,
     pub(super) box_secret: [u8; 32],
-    /// The age of the box key. Releases before 0.6.0 do not save it.
+    /// The age of the box key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) box_key_age: Option<Duration>,
     pub(super) next_version: u64,

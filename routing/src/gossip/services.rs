@@ -1,15 +1,13 @@
-//! Services: publishing this host's instances and definitions, and collecting those of other members.
+//! Collects the instances and zones that members publish.
 //!
 //! An instance is accepted only if the member's certificate grants the service and, for an overlay address, the
-//! record's signer owns that address. Definitions are accepted from members that may write for the whole cluster, or
-//! from all members if membership is configured in files.
+//! record's signer owns that address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::gossip::{DefinitionsBody, Record, RecordKey, RecordKind, ServicesBody};
+use overlay_wire::gossip::{HostZone, Record, RecordKey, RecordKind, ServicesBody};
 use overlay_wire::membership::MemberRights;
 use overlay_wire::service::Instance;
 
@@ -24,17 +22,13 @@ use crate::rib::Rib;
 /// any suffix. Without the label, the host may run any service.
 pub const SERVICES_LABEL: &str = "services";
 
-/// One member's published instances and service definitions.
+/// One member's published instances and zone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReceivedServices {
     /// Its location.
     pub place: HostZone,
     /// Its instances.
     pub instances: Vec<Instance>,
-    /// Its service definitions.
-    pub definitions: BTreeMap<String, TimedDefinition>,
-    /// The definitions that it keeps as copies for another host.
-    pub copies: BTreeSet<String>,
 }
 
 /// The members' records as last read.
@@ -69,14 +63,8 @@ impl ReceivedServices {
             if record.key.kind == RecordKind::SERVICES {
                 let listed = ServicesBody::decode(&record.body).unwrap_or_default().instances.into_iter();
                 instances.extend(listed.map(|(id, instance)| (id, whole_instance(instance, remainders))));
-            } else {
-                let body = DefinitionsBody::decode(&record.body).unwrap_or_default();
-                read.copies.retain(|name| !body.services.contains_key(name));
-                read.copies.extend(body.copies);
-                read.definitions.extend(body.services);
-                if record.key.shard == 0 {
-                    read.place = body.place;
-                }
+            } else if record.key.shard == 0 {
+                read.place = HostZone::decode(&record.body).unwrap_or_default();
             }
         }
         read.instances = instances.into_values().collect();
@@ -107,14 +95,14 @@ fn is_granted(patterns: Option<&str>, service: &str) -> bool {
 }
 
 impl ServiceCache {
-    /// The instances and definitions that each member has published.
+    /// The instances and the zone that each member has published.
     pub(super) fn read(&mut self, sources: TableSources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<ReceivedServices>> {
         let TableSources { peers, store, .. } = sources;
         let mut heard = BTreeMap::new();
         let mut cache = std::mem::take(&mut self.0);
         for peer in peers.values() {
             let of_kind = |kind| store.of_kind(peer.host, kind);
-            let records = || of_kind(RecordKind::SERVICES).chain(of_kind(RecordKind::DEFINITIONS));
+            let records = || of_kind(RecordKind::SERVICES).chain(of_kind(RecordKind::ZONE));
             let all = records().chain(of_kind(RecordKind::MORE_TAGS));
             let versions: Vec<(RecordKey, u64)> = all.map(|record| (record.key, record.version)).collect();
             if versions.is_empty() {
@@ -144,7 +132,7 @@ impl ServiceCache {
     }
 }
 
-/// Removes the instances and definitions that a member has no right to publish.
+/// Removes the instances that a member has no right to publish.
 fn authorised(
     sources: TableSources<'_>,
     rib: &Rib,
@@ -158,15 +146,11 @@ fn authorised(
     let granted = patterns(sources.trust, sources.peers, host);
     let counts =
         |instance: &Instance| is_own(instance) && ungranted_name(granted, &instance.service, &instance.meta).is_none();
-    let may_define = sources.trust.may_define_services(sources.peers, host);
-    if read.instances.iter().all(counts) && (may_define || read.definitions.is_empty()) {
+    if read.instances.iter().all(counts) {
         return read;
     }
     let mut read = ReceivedServices::clone(&read);
     read.instances.retain(counts);
-    if !may_define {
-        read.definitions.clear();
-    }
     Arc::new(read)
 }
 

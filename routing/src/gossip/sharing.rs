@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::{IdentitiesBody, NamesBody, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
@@ -39,15 +37,10 @@ impl SharingState {
         if !std::mem::take(&mut self.is_stale) {
             return None;
         }
-        let TableSources { own_host, peers, store, trust, .. } = sources;
+        let TableSources { peers, trust, .. } = sources;
         let least = if self.current == SharingMode::Records { LARGE_CLUSTER } else { SMALL_CLUSTER };
-        let is_able = is_node(trust.certificate()) && own_host.features & FEATURE_LABEL_REQUESTS != 0;
-        let next = if is_able && peers.len() + 1 >= least {
-            let older = peers.keys().find(|host| has_feature(store, **host) == Some(false));
-            older.map_or(SharingMode::OnRequest, |host| SharingMode::RecordsFor(*host))
-        } else {
-            SharingMode::Records
-        };
+        let is_large = is_node(trust.certificate()) && peers.len() + 1 >= least;
+        let next = if is_large { SharingMode::OnRequest } else { SharingMode::Records };
         Some(std::mem::replace(&mut self.current, next)).filter(|before| *before != next)
     }
 }
@@ -56,12 +49,7 @@ impl SharingState {
 pub(super) fn shares_on_request(store: &RecordStore, peer: &Peer) -> bool {
     is_node(peer.authority.certificate())
         && store.of_kind(peer.host, RecordKind::IDENTITIES).all(|record| record.is_withdrawal())
-        && has_feature(store, peer.host) == Some(true)
-}
-
-/// Whether a member knows label messages; `None` until its HOST record has arrived.
-pub(super) fn has_feature(store: &RecordStore, host: HostId) -> Option<bool> {
-    store.host_body(host).map(|body| body.features & FEATURE_LABEL_REQUESTS != 0)
+        && peer.channel.is_some()
 }
 
 /// Whether a certificate marks its subject as a Kubernetes node.

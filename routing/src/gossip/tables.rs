@@ -191,7 +191,7 @@ impl DerivedTables {
                     _ => {}
                 }
             }
-            if peer.is_expired_and_cut_off {
+            if peer.is_expired_and_cut_off || peer.refused_release.is_some() {
                 claims.clear();
             }
             MemberClaims {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
 use overlay_wire::gossip::{GossipMessage, HostBody, PlainStatus, Record, RecordKind, key_proof};
 use overlay_wire::relay::{RelayHeader, RelayLeg, ShortId};
@@ -188,7 +187,6 @@ impl GossipTransport {
 
         let mut bytes = Vec::new();
         if matches!(message, GossipMessage::Probe { .. } | GossipMessage::Ack { .. })
-            && peer.features & FEATURE_KEY_PROOFS != 0
             && let Some(proof) = self.wireguard_keys.proof_for(&self.local, host)
         {
             key_proof::encode(&proof, &mut bytes);
@@ -399,7 +397,7 @@ impl GossipTransport {
 
     /// Changes to the box key in a member's HOST record if the same run has replaced it. Returns whether it has.
     pub(super) fn adopt_replaced_box_key(&mut self, host: HostId, body: Option<&HostBody>, now: Instant) -> bool {
-        let Some(body) = body.filter(|_| self.relaying.has_feature(FEATURE_KEY_REPLACEMENT)) else { return false };
+        let Some(body) = body else { return false };
         let pair = self.peers.get(&host).and_then(|peer| peer.channel.as_ref());
         if !pair
             .is_some_and(|pair| pair.their_epoch() == body.boot_epoch && !pair.is_for(&body.box_key, body.boot_epoch))

@@ -127,8 +127,6 @@ pub enum SharingMode {
     /// Every member gets their labels and names in records.
     #[default]
     Records,
-    /// The same, although the cluster is large, because this member runs a release that cannot ask for labels.
-    RecordsFor(HostId),
     /// Members ask for the labels that they need, and get no names.
     OnRequest,
 }
@@ -343,7 +341,7 @@ pub enum GossipEvent {
     },
     /// The cluster's policy changed.
     PolicyChanged(Box<ClusterPolicy>),
-    /// The cluster's definitions have changed, or the part of them that this host publishes for older members.
+    /// The cluster's definitions have changed.
     DefinitionsChanged,
     /// This host started or stopped suspecting its clock, which it does when too many certificates are invalid at once.
     ClockSuspected {
@@ -439,6 +437,8 @@ pub struct MemberView {
     /// Its HOST record, or `None` until that arrives. In each family, the prefix that holds its own address comes
     /// first.
     pub host_record: Option<HostBody>,
+    /// Its release, if that is too old. This host then exchanges nothing with it, and shows no HOST record.
+    pub refused_release: Option<String>,
     /// The basis of its membership.
     pub authority: MemberAuthority,
     /// The current status of that membership.
@@ -456,7 +456,7 @@ impl MemberView {
             .filter(|_| !self.authority.has(MemberRights::ISSUER))
     }
 
-    /// Whether it is known to run a release without this feature.
+    /// Whether its HOST record is known, and lacks this feature bit.
     #[must_use]
     pub fn lacks(&self, feature: u64) -> bool {
         self.host_record.as_ref().is_some_and(|record| record.features & feature == 0)

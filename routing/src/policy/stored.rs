@@ -1,7 +1,7 @@
 //! The form of the cluster's policy in the store of definitions.
 //!
 //! A version's rank is the revision. Its text is the document's hash in hex, a line break, and the document. The store breaks ties by
-//! the text, so it picks the same winner as older releases, which compare hashes. A trial is part of the document.
+//! the text, and so by the hash. A trial is part of the document.
 
 use std::collections::BTreeSet;
 

@@ -313,20 +313,6 @@ fn history_above_4_mib_loses_its_oldest_revision() {
 }
 
 #[test]
-fn writers_take_over_what_is_settled_alike_and_no_trial() {
-    let now = Instant::now();
-    let mut tracker = with_first(now);
-    let adopted = PolicyDocument { made: RevisionOrigin::Confirmed(1), rules: rules("default open"), trial: None };
-    assert_eq!(tracker.adoption(), Some(adopted));
-    let draft = tracker.draft(RevisionOrigin::Applied, rules("default deny"), Some(60), NOW);
-    tracker.handle_policy(policy(2, &draft), NOW, now);
-    assert_eq!(tracker.adoption(), None);
-    tracker.handle_timeout(NOW + 60, now + seconds(60));
-    let adopted = PolicyDocument { made: RevisionOrigin::RolledBack(1), rules: rules("default open"), trial: None };
-    assert_eq!(tracker.adoption(), Some(adopted));
-}
-
-#[test]
 fn revision_that_cannot_have_been_reached_gives_way_to_any_other() {
     let now = Instant::now();
     let mut tracker = PolicyTracker::default();

@@ -24,54 +24,18 @@ pub const MAX_ENDPOINTS: usize = 8;
 pub const MAX_HOST_PREFIXES: usize = 16;
 /// The maximum number of routes in one ROUTES record: as many IPv6 prefixes as fit in the body.
 pub const MAX_ROUTES_PER_RECORD: usize = 46;
-/// Feature bit: the host answers clock requests.
-pub const FEATURE_CLOCK: u64 = 1;
-/// Feature bit: the host answers path probes.
-pub const FEATURE_PATHS: u64 = 2;
 /// Feature bit: members see the host at an address that is not its own, so it is behind a NAT.
 pub const FEATURE_NAT: u64 = 4;
-/// Feature bit: the host answers trace requests.
-pub const FEATURE_TRACE: u64 = 16;
-/// Feature bit: the host can read service definitions that include copies.
-pub const FEATURE_COPIES: u64 = 32;
-/// Feature bit: the host reads definitions of services that keep the connections of failed instances.
-pub const FEATURE_ON_FAIL: u64 = 64;
-/// Feature bit: the host asks for the labels of single addresses, and answers such requests.
-pub const FEATURE_LABEL_REQUESTS: u64 = 128;
-/// Feature bit: the host knows pod messages.
-pub const FEATURE_PODS: u64 = 256;
 /// Feature bit: the host accepts UDP in GRE and IPIP whose checksum a virtual underlay has left unfinished.
 pub const FEATURE_UNFINISHED_UDP: u64 = 512;
-/// Feature bit: the host knows public addresses and egress rules.
-pub const FEATURE_EDGE: u64 = 1024;
-/// Feature bit: the host reads documents and serves their chunks.
-pub const FEATURE_DOCUMENTS: u64 = 2048;
-/// Feature bit: the host knows edge addresses with several users, and networks with several gateways.
-pub const FEATURE_SHARING: u64 = 4096;
-/// Feature bit: the host knows relays, streams and punching.
-pub const FEATURE_INDIRECT_PATHS: u64 = 8192;
 /// Feature bit: the host sends and accepts datagrams through relays.
 pub const FEATURE_USES_RELAYS: u64 = 16_384;
 /// Feature bit: the host relays for others.
 pub const FEATURE_RELAYS: u64 = 32_768;
-/// Feature bit: the host routes requests between services, and enforces rules about requests.
-pub const FEATURE_MESH: u64 = 65_536;
 /// Feature bit: the host asks for AES-256-GCM, and its processor has the instructions.
 pub const FEATURE_AES: u64 = 131_072;
-/// Feature bit: the host answers queries about its flows and checks.
-pub const FEATURE_QUERIES: u64 = 262_144;
-/// Feature bit: the host stores and exchanges signed definitions.
-pub const FEATURE_DEFINITIONS: u64 = 524_288;
-/// Feature bit: the host tells others how much time a trial has left.
-pub const FEATURE_TRIALS: u64 = 1_048_576;
-/// Feature bit: the host reads the policy line `published closed`.
-pub const FEATURE_CLOSED_PORTS: u64 = 2_097_152;
-/// Feature bit: the host pins a recovery key, and follows a recovery of the authority.
-pub const FEATURE_RECOVERY: u64 = 4_194_304;
-/// Feature bit: the host reads the proof of a WireGuard key in front of a message.
-pub const FEATURE_KEY_PROOFS: u64 = 8_388_608;
-/// Feature bit: the host replaces its box key during a run, and does not take a member's new box key for a restart.
-pub const FEATURE_KEY_REPLACEMENT: u64 = 16_777_216;
+/// The 19 feature bits that every host sets and only 0.6.0 reads. It would treat a member that lacks one as outdated.
+pub const CONSTANT_FEATURES: u64 = 0x01fd_3df3;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,7 +56,7 @@ pub struct HostBody {
     pub versions: (u16, u16),
     /// Feature bits; unknown bits are ignored.
     pub features: u64,
-    /// The software version, for display.
+    /// The release and its commit. [`crate::release`] decides by it whether the host is too old.
     pub software: String,
     /// Where it can be reached, best first, without duplicates.
     pub endpoints: Vec<SocketAddr>,

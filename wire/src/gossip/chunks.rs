@@ -39,7 +39,7 @@ impl<P> ChunkPlacement<P> {
 
 /// Distributes entries over chunks. An entry stays in its chunk as long as there is space, even if it changed: chunks
 /// spread independently, so an entry that moves is briefly in neither. Only an entry in a document moves by itself, into a record that
-/// has space again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
+/// has space again. The entries left out are the last by key among those that are new or have grown.
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
     previous: impl Iterator<Item = BTreeMap<K, V>>,
     desired: &BTreeMap<K, V>,

@@ -83,7 +83,7 @@ pub struct DefinitionVersion {
     pub rank: u64,
     /// The text, and its trial.
     pub content: Content,
-    /// The changes that it includes, with its own branch last. A version imported from an older release has none.
+    /// The changes that it includes, with its own branch last. An imported version has none.
     pub history: Vec<VersionBranch>,
     /// The rank of the newest imported version that it includes. That one replaced everything before it.
     pub imported_rank: u64,
@@ -123,7 +123,7 @@ pub struct VersionSignature {
 struct RawHostId([u8; 16]);
 
 impl DefinitionVersion {
-    /// Whether it came from the records or files of an older release, which have no history.
+    /// Whether it was imported from a host's configuration or from migrated state. Neither has a history.
     #[must_use]
     pub fn is_imported(&self) -> bool {
         self.history.is_empty()

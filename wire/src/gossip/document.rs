@@ -19,7 +19,7 @@ pub const MAX_TOP: usize = FAN_OUT - 1;
 /// The number of shards that a host may publish of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardLimits {
-    /// The limit for records, which every release reads.
+    /// The limit for records.
     pub in_records: usize,
     /// The limit for records and document chunks together.
     pub in_all: usize,
@@ -30,15 +30,13 @@ impl ShardLimits {
     #[must_use]
     pub const fn of(kind: RecordKind) -> Option<Self> {
         let (in_records, in_all) = match kind {
-            RecordKind::POLICY => (32, 2200),
             RecordKind::NAMES => (16, 512),
             RecordKind::DOTTED_NAMES => (0, 512),
             RecordKind::IDENTITIES => (32, 1024),
             RecordKind::SERVICES => (96, 4096),
-            RecordKind::DEFINITIONS => (64, 1024),
+            RecordKind::ZONE => (64, 1024),
             RecordKind::EDGE_STANCES => (8, 8),
             RecordKind::EGRESS_SOURCES => (32, 128),
-            RecordKind::EDGE_DEFINITIONS => (64, 512),
             RecordKind::MORE_LABELS | RecordKind::MORE_TAGS => (0, 2048),
             RecordKind::SITES => (0, 12_288),
             _ => return None,
@@ -180,21 +178,19 @@ mod tests {
 
     #[test]
     fn room_of_each_kind_is_that_of_the_manual() {
-        for (kind, all_kib, older_kib) in [
+        for (kind, all_kib, records_kib) in [
             (RecordKind::NAMES, 512, 16),
             (RecordKind::DOTTED_NAMES, 512, 0),
             (RecordKind::IDENTITIES, 1024, 32),
             (RecordKind::MORE_LABELS, 2048, 0),
             (RecordKind::SERVICES, 4096, 96),
             (RecordKind::MORE_TAGS, 2048, 0),
-            (RecordKind::DEFINITIONS, 1024, 64),
-            (RecordKind::EDGE_DEFINITIONS, 512, 64),
             (RecordKind::EGRESS_SOURCES, 128, 32),
         ] {
             let ShardLimits { in_all, in_records } = ShardLimits::known(kind);
             assert_eq!(
                 [in_all, in_records].map(|chunks| chunks * MAX_BODY_BYTES / 1024),
-                [all_kib, older_kib],
+                [all_kib, records_kib],
                 "{kind:?}"
             );
         }

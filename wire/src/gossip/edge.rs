@@ -13,8 +13,7 @@ use super::document::ShardLimits;
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
 use crate::codec::DecodeError;
-use crate::edge::{EdgeDefinition, EdgePurpose, EdgeRole, is_announceable};
-use crate::service::is_service_name;
+use crate::edge::{EdgeRole, is_announceable};
 
 const VERSION: u8 = 1;
 
@@ -81,30 +80,12 @@ impl PublishedTable for EgressSources {
     }
 }
 
-/// A version of an edge address's definition.
-pub type TimedEdgeDefinition = super::services::TimedVersion<EdgeDefinition>;
-
-/// The definitions that a host has written or keeps, by purpose and name.
-#[derive(Debug)]
-pub struct EdgeDefinitions;
-
-impl PublishedTable for EdgeDefinitions {
-    const KIND: RecordKind = RecordKind::EDGE_DEFINITIONS;
-    type Key = (EdgePurpose, String);
-    type Value = TimedEdgeDefinition;
-
-    fn is_valid((purpose, name): &Self::Key, timed: &TimedEdgeDefinition) -> bool {
-        let fits = |definition: &EdgeDefinition| definition.purpose() == *purpose && definition.check(name).is_ok();
-        is_service_name(name) && timed.definition.as_ref().is_none_or(fits)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::edge::{MAX_ADDRESSES, PublicAddresses};
+    use crate::edge::MAX_ADDRESSES;
 
     #[test]
     fn all_addresses_of_a_cluster_fit_and_come_back() {
@@ -115,23 +96,11 @@ mod tests {
         assert_eq!((read, left_out), (desired, 0));
     }
 
-    #[test]
-    fn definition_under_the_key_of_another_purpose_is_refused() {
-        let public = PublicAddresses { addresses: vec![[192, 0, 2, 80].into()], ..PublicAddresses::default() };
-        let is_read = |purpose| {
-            let timed = TimedEdgeDefinition { at_ms: 1, definition: Some(EdgeDefinition::Public(public.clone())) };
-            let ChunkPlacement { pieces: bodies, .. } =
-                EdgeDefinitions::bodies(Vec::new(), &[((purpose, "web".to_owned()), timed)].into());
-            EdgeDefinitions::decode(&bodies[0]).is_ok()
-        };
-        assert!(is_read(EdgePurpose::Public) && !is_read(EdgePurpose::Egress));
-    }
-
     proptest! {
         #[test]
         fn any_bytes_decode_or_are_refused(rest in proptest::collection::vec(0u8..8, 0..48)) {
             let body = [&[VERSION][..], &rest].concat();
-            let _ = (EdgeRoles::decode(&body), EgressSources::decode(&body), EdgeDefinitions::decode(&body));
+            let _ = (EdgeRoles::decode(&body), EgressSources::decode(&body));
         }
     }
 }

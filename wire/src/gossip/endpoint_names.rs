@@ -1,6 +1,4 @@
 //! The ENDPOINT_NAMES record: the DNS names at which members look for a host whose address has changed.
-//!
-//! Releases up to 0.3.0 relay it unread, and use the addresses in the HOST record.
 
 use crate::codec::{BODY_VERSION, DecodeError, Reader, put_name};
 use crate::dns_label::MAX_DOMAIN_NAME_BYTES;

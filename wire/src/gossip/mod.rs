@@ -24,6 +24,7 @@ pub mod record;
 pub mod services;
 pub mod sites;
 pub mod trace;
+pub mod zone;
 
 #[cfg(test)]
 mod tests;
@@ -40,5 +41,6 @@ pub use networks::{NetworkEntry, NetworkMode, NetworkOptions, NetworksBody};
 pub use pod_message::PodMessage;
 pub use query::{QueryMessage, QueryPart};
 pub use record::{Record, RecordKey, RecordKind};
-pub use services::{DefinitionsBody, ServicesBody};
+pub use services::ServicesBody;
 pub use trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
+pub use zone::HostZone;

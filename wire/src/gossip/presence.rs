@@ -1,7 +1,7 @@
 //! The query by which a host finds out whether another daemon is running with its identity key, and the answers.
 //! All are encrypted like an INTRODUCE, the message of gossip's handshake.
 //!
-//! A query begins with zeros where an INTRODUCE has its sender's key, so older releases discard it.
+//! A query begins with zeros where an INTRODUCE has its sender's key, which tells the two apart.
 
 use std::net::SocketAddr;
 

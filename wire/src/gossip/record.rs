@@ -29,8 +29,6 @@ impl RecordKind {
     pub const CERTIFICATE: Self = Self(3);
     /// Trusted authority keys and revoked hosts; the owner is the authority (the cluster's CA) itself.
     pub const AUTHORITY: Self = Self(4);
-    /// Chunks of the cluster's policy text.
-    pub const POLICY: Self = Self(5);
     /// The status of the cluster's policy on the host.
     pub const POLICY_STATUS: Self = Self(6);
     /// The networks the host takes part in, and its blocks of them.
@@ -41,8 +39,8 @@ impl RecordKind {
     pub const IDENTITIES: Self = Self(9);
     /// Instances of services on the host.
     pub const SERVICES: Self = Self(10);
-    /// The host's service definitions and its location.
-    pub const DEFINITIONS: Self = Self(11);
+    /// The host's zone: see [`super::zone`].
+    pub const ZONE: Self = Self(11);
     /// The host's remaining capacity as an issuer. The record's version is that of its ledger.
     pub const ISSUER: Self = Self(12);
     /// Another member's certificate, which the owner reissued with different grants or rights. It applies whether or
@@ -54,8 +52,6 @@ impl RecordKind {
     pub const EDGE_STANCES: Self = Self(15);
     /// The host's containers that leave through a gateway.
     pub const EGRESS_SOURCES: Self = Self(16);
-    /// Public addresses of services, and egress rules.
-    pub const EDGE_DEFINITIONS: Self = Self(17);
     /// The labels of containers that have too many for an IDENTITIES record. They are only ever in a document.
     pub const MORE_LABELS: Self = Self(18);
     /// The tags and metadata of instances that have too many for a SERVICES record. They are only ever in a document.
@@ -72,6 +68,9 @@ impl RecordKind {
     pub const RECOVERY: Self = Self(24);
     /// A host's final decisions about trust. These records are unsigned and never sent: they are only saved with the others.
     pub const DECISIONS: Self = Self(25);
+
+    /// The kinds in which 0.6.0 may still repeat the policy and the edge addresses. They are passed on unread.
+    pub const RETIRED: [Self; 2] = [Self(5), Self(17)];
 }
 
 /// Identifies a record. Versions with the same key replace each other.

@@ -1,6 +1,6 @@
-//! The SITES document: the definitions of sites, proxies and delegations that a host publishes, and the state of its own proxy.
+//! The SITES document, in which a host publishes the state of its own proxy. A host on 0.6.0 may repeat definitions there, which are skipped.
 //!
-//! A definition is JSON text that gossip does not read, so hosts keep and pass on settings that they do not know. An entry is encoded
+//! A text is JSON that gossip does not read. An entry is encoded
 //! with `postcard` and cut into parts, which are filed under the hash of its key. A document takes effect whole, so its parts always fit.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub enum SitesEntryKind {
     Service,
     /// The settings of the mesh's proxies.
     Mesh,
-    /// A named set of keys that sites share. Releases before 0.4.0 lack it.
+    /// A named set of keys that sites share.
     Settings,
 }
 

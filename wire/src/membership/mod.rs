@@ -20,5 +20,5 @@ pub use document::{DocumentError, PolicyDocument, PolicyTrial, PreviousPolicy, R
 pub use ephemeral::{EPHEMERAL_LABEL, SerialRanges};
 pub use issuer::IssuerBody;
 pub use join::{ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal, TokenId};
-pub use policy::{MAX_POLICY_BYTES, PolicyOutcome, PolicyShard, PolicyStatus};
+pub use policy::{PolicyOutcome, PolicyStatus};
 pub use regrant::{GrantAction, RegrantRequest};

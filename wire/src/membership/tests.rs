@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::certificate::{MAX_CERTIFICATE_BYTES, certificate_body, decode_certificate_body};
 use super::join::JOIN_CONTENT_BYTES;
-use super::policy::POLICY_CHUNK_BYTES;
 use super::*;
 use crate::gossip::body::BodyError;
 use crate::gossip::envelope::{AEAD_TAG_BYTES, MAX_SENT_BYTES, join_ack_header};
@@ -119,24 +118,6 @@ proptest! {
         prop_assert_eq!(AuthorityBody::decode(&bytes), Ok(body));
     }
 
-    #[test]
-    fn policy_text_is_the_sum_of_its_pieces(len in 0usize..=MAX_POLICY_BYTES, revision in any::<u64>()) {
-        let text: Vec<u8> = (0..len).map(|n| b'a' + (n % 26) as u8).collect();
-        let chunks = PolicyShard::cut(revision, [4; 32], &text).expect("not too long");
-        let mut again = Vec::new();
-        for (shard, chunk) in (0u16..).zip(&chunks) {
-            let body = chunk.encode();
-            prop_assert!(body.len() <= crate::gossip::record::MAX_BODY_BYTES);
-            prop_assert_eq!(PolicyShard::decode(&body, shard), Ok(chunk.clone()));
-            // A full chunk is valid in any position; a short one is valid only as the last.
-            if chunk.piece.len() != POLICY_CHUNK_BYTES && chunks.len() > 1 {
-                prop_assert!(PolicyShard::decode(&body, 0).is_err());
-            }
-            prop_assert!(PolicyShard::decode(&body, u16::from(chunk.count)).is_err());
-            again.extend_from_slice(&chunk.piece);
-        }
-        prop_assert_eq!(again, text);
-    }
 }
 
 #[test]
@@ -262,11 +243,4 @@ fn ninth_label_and_label_of_32_bytes_are_refused() {
     assert_eq!([8, 9].map(|count| fits(many(count))), [true, false]);
     let long = |(key, value): (usize, usize)| MemberLabels::from([("k".repeat(key), "v".repeat(value))]);
     assert_eq!([(31, 31), (32, 31), (31, 32)].map(|lengths| fits(long(lengths))), [true, false, false]);
-}
-
-#[test]
-fn policy_above_30_kib_does_not_fit_into_records() {
-    let chunks = |bytes: usize| PolicyShard::cut(1, [4; 32], &vec![b'a'; bytes]).map(|chunks| chunks.len());
-    assert_eq!(chunks(30 * 1024), Ok(32));
-    assert!(matches!(chunks(30 * 1024 + 1), Err(BodyError::TooLarge { .. })));
 }

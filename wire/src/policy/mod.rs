@@ -21,12 +21,14 @@ mod set;
 #[cfg(test)]
 mod tests;
 mod warning;
+mod wrapped;
 
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
-pub use requests::{RequestCheck, RequestMatcher, RequestMatcherError, published_text, written_text};
+pub use requests::{RequestCheck, RequestMatcher, RequestMatcherError};
 pub use set::{DefaultPolicy, DefaultPolicyError, PolicySet, PolicySetError};
 pub use warning::RuleWarning;
+pub use wrapped::written_text;
 
 use crate::Prefix;
 

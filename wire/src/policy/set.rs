@@ -105,7 +105,7 @@ impl FromStr for PolicySet {
         let mut rules = Vec::new();
         for (index, line) in text.lines().enumerate() {
             let line_number = index + 1;
-            let written = super::requests::written_line(line);
+            let written = super::wrapped::written_line(line);
             let line = written.split('#').next().unwrap_or("").trim();
             if line.is_empty() {
                 continue;

@@ -22,9 +22,8 @@ pub const FOREIGN_LIMITS_META: &str = "overlay-foreign-limits";
 /// The most entries of a list other than the names.
 const MAX_LISTED: usize = 32;
 const MAX_PATH_BYTES: usize = 128;
-/// The words that follow `visitors`, for release 0.5.0 alone. It closes only the path of a claim that it cannot read, and would serve
-/// the name's other paths to the outside.
-const PRIVATE_FOR_OLDER: &str = " private=true private-before=0.6.0";
+/// The words that 0.6.0 puts after `visitors`, in its records and its saved instances. They do not make the claim private.
+const VISITORS_SUFFIX: &str = " private=true private-before=0.6.0";
 
 /// A claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -113,8 +112,6 @@ impl SiteClaim {
     /// The words beside `host`.
     pub const WORDS: &[&str] =
         &["path", "strip", "except", "settings", "share", "timeout", "scheme", "private", "visitors"];
-    /// Those of them that release 0.4.0 has.
-    pub const OPTIONS: [&str; 7] = ["path", "strip", "except", "settings", "share", "timeout", "scheme"];
 
     /// Reads the claim in an instance's metadata. A faulty one keeps its names, so that they can be closed.
     #[must_use]
@@ -124,7 +121,7 @@ impl SiteClaim {
             claim.names = names.split(',').map(str::to_owned).collect();
         }
 
-        let text = meta.get(SITE_META).map_or("", |text| text.strip_suffix(PRIVATE_FOR_OLDER).unwrap_or(text));
+        let text = meta.get(SITE_META).map_or("", |text| text.strip_suffix(VISITORS_SUFFIX).unwrap_or(text));
         for pair in text.split_whitespace() {
             let (word, value) = pair.split_once('=').unwrap_or((pair, ""));
             if let Err(error) = claim.set(word, value) {
@@ -135,7 +132,6 @@ impl SiteClaim {
             return None;
         }
 
-        // An older host would serve the plain claim without the rest.
         if meta.contains_key(HOSTS_META) && meta.contains_key(SITE_META) {
             claim.options.fault =
                 Some(format!("write the whole claim in the metadata {SITE_META}, without {HOSTS_META}"));
@@ -204,7 +200,7 @@ impl SiteClaim {
         words.extend(options.timeout.map(|timeout| format!("timeout={timeout}")));
         if let Some(visitors) = &options.visitors {
             let visitors: Vec<String> = visitors.iter().map(VisitorEntry::to_string).collect();
-            words.push(format!("visitors={}{PRIVATE_FOR_OLDER}", visitors.join(",")));
+            words.push(format!("visitors={}", visitors.join(",")));
         }
         (SITE_META.to_owned(), words.join(" "))
     }

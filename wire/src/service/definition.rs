@@ -315,9 +315,9 @@ pub enum OnFail {
 
 /// The cluster-wide definition of a service.
 ///
-/// A new field must be left out of the text while it has its default, because older releases refuse unknown fields in files and requests.
+/// A new field must be left out of the text while it has its default, because the previous release refuses unknown fields in files and requests.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-#[serde(remote = "Self", default, deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct ServiceDefinition {
     /// Its ports, without duplicates. If empty, the instances' ports are used.
     pub ports: Vec<ServicePort>,

@@ -3,7 +3,6 @@
 mod check;
 pub mod claim;
 mod definition;
-mod frozen;
 mod instance;
 mod span;
 pub mod visitor;

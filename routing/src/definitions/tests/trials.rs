@@ -66,7 +66,7 @@ fn rollback_does_not_either() {
 }
 
 #[test]
-fn nor_does_a_trial_of_an_older_release() {
+fn nor_does_a_trial_without_a_rank_mark() {
     let (mut host, removal) = partition();
     let base = host.replica.definitions().current(&site()).unwrap().version().clone();
     let version = DefinitionVersion {

@@ -10,7 +10,6 @@ use overlay_wire::membership::{IssuerBody, RegrantRequest, SignedCertificate};
 
 use crate::definitions::DefinitionEditor;
 use crate::gossip::config::GossipError;
-use crate::gossip::documents::document_key;
 use crate::gossip::membership::{MemberIntroduction, MembershipConfig};
 use crate::gossip::renewal::CertificateRenewal;
 use crate::gossip::trust::{ExpiredMembers, ReissueSubject};
@@ -42,7 +41,7 @@ impl Gossip {
         self.refresh_trust(now);
         self.remember(membership.remembered.clone(), now);
         if let Some(policy) = &membership.policy {
-            self.import_policy(policy);
+            self.restore_policy(policy);
         }
         for introduction in membership.introductions {
             self.introduce_member(introduction, now);
@@ -50,7 +49,6 @@ impl Gossip {
         self.trust.load_history(&membership.remembered);
         self.transport.refresh_endpoints();
         self.refresh_cert_statuses(now);
-        self.import_older_policies();
         self.rebuild_tables();
         Ok(())
     }
@@ -94,8 +92,6 @@ impl Gossip {
         }
         self.refresh_cert_statuses(now);
         self.rebuild_tables();
-        // A revision that was too high for the clock may be valid now.
-        self.import_older_policies();
     }
 
     /// Returns the latest time at which this host trusted its clock, in Unix seconds. Save it every few minutes.
@@ -211,15 +207,14 @@ impl Gossip {
         self.trust.certificate().is_some_and(|own| self.trust.is_removed(own))
     }
 
-    /// The records to save for the next start: HOST records, those about authorities, issuers, certificates and the
-    /// policy, and this host's final decisions about trust.
+    /// The records to save for the next start: HOST records, those about authorities, issuers and certificates,
+    /// and this host's final decisions about trust.
     #[must_use]
     pub fn records_to_save(&self) -> Vec<Record> {
         let kept = [
             RecordKind::HOST,
             RecordKind::CERTIFICATE,
             RecordKind::AUTHORITY,
-            RecordKind::POLICY,
             RecordKind::ISSUER,
             RecordKind::REISSUED,
             RecordKind::ENDPOINT_NAMES,
@@ -227,11 +222,7 @@ impl Gossip {
         ];
         // A host without UDP must know the listeners before it hears any member.
         let listens = |host| self.transport.peers.get(&host).is_some_and(|peer| peer.reach.stream_port != 0);
-        let is_kept = |key: RecordKey| {
-            kept.contains(&key.kind)
-                || key == document_key(key.owner, RecordKind::POLICY)
-                || key.kind == RecordKind::REACH && listens(key.owner)
-        };
+        let is_kept = |key: RecordKey| kept.contains(&key.kind) || key.kind == RecordKind::REACH && listens(key.owner);
         self.store.iter().filter(|record| is_kept(record.key)).cloned().chain(self.trust.save()).collect()
     }
 

@@ -1,18 +1,17 @@
 //! The driver's interface to networks and services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
+use overlay_wire::gossip::chunks::ChunkPlacement;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
-use overlay_wire::gossip::services::{HostZone, TimedDefinition};
-use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, RecordKind, ServicesBody};
+use overlay_wire::gossip::{HostZone, NetworkEntry, NetworksBody, RecordKind, ServicesBody};
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
 use crate::gossip::remainders::{MoreTags, RemainderParts, shorten_instance};
-use crate::gossip::replication::MirrorScope;
 use crate::gossip::services::ReceivedServices;
 use crate::gossip::sources::TableSources;
 use crate::gossip::{Gossip, services};
@@ -28,27 +27,18 @@ impl Gossip {
         networks: &BTreeMap<String, NetworkEntry>,
         now: Instant,
     ) -> Result<(), GossipError> {
-        self.replace_shards(RecordKind::NETWORKS, self.tables.networks.bodies(networks)?, MAX_NETWORK_SHARDS, now);
+        self.replace_shards(RecordKind::NETWORKS, NetworksBody::pack(networks)?, MAX_NETWORK_SHARDS, now);
         self.tables.networks.set_own(networks);
         self.rebuild_tables();
         Ok(())
     }
 
-    /// Applies the defined networks, and announces them to older members as [`Self::mirror`] says. The caller has checked them.
-    pub fn set_defined_networks(&mut self, defined: BTreeMap<String, DefinedNetwork>, now: Instant) {
-        let mirror = self.mirror();
-        let own = self.local.host;
-        let is_mirrored = |network: &DefinedNetwork| {
-            mirror == MirrorScope::All || mirror == MirrorScope::Own && network.author == own
-        };
-        if !self.tables.networks.set_defined(defined, is_mirrored) {
-            return;
+    /// Applies the defined networks. The caller has checked them.
+    pub fn set_defined_networks(&mut self, defined: BTreeMap<String, DefinedNetwork>) {
+        if self.tables.networks.set_defined(defined) {
+            self.tables.invalidate();
+            self.rebuild_tables();
         }
-
-        let bodies = self.tables.networks.bodies(self.tables.networks.own()).expect("they were announced before");
-        self.replace_shards(RecordKind::NETWORKS, bodies, MAX_NETWORK_SHARDS, now);
-        self.tables.invalidate();
-        self.rebuild_tables();
     }
 
     /// The networks of the cluster.
@@ -71,30 +61,14 @@ impl Gossip {
         left_out
     }
 
-    /// Publishes this host's location and its definitions of services; those in `copies` are kept for other hosts.
-    /// Returns how many services did not fit.
-    pub fn publish_definitions(
-        &mut self,
-        place: &HostZone,
-        services: &BTreeMap<String, TimedDefinition>,
-        copies: &BTreeSet<String>,
-        now: Instant,
-    ) -> usize {
-        let before = self.own_shards(RecordKind::DEFINITIONS, DefinitionsBody::decode);
-        let mut placed = DefinitionsBody::place(before.clone(), place, services, copies);
-        if placed.left_out > 0 && !copies.is_empty() {
-            // This host's own definitions take priority over copies.
-            let own = services.iter().filter(|(name, _)| !copies.contains(*name));
-            let own = own.map(|(name, entry)| (name.clone(), entry.clone())).collect();
-            placed = DefinitionsBody::place(before, place, &own, &BTreeSet::new());
-        }
-        let left_out = placed.left_out;
-        let bodies = placed.map(|chunk| if chunk.is_empty() { Vec::new() } else { chunk.encode().unwrap_or_default() });
-        self.push_shards(RecordKind::DEFINITIONS, bodies, now);
-        left_out
+    /// Publishes this host's zone, if it has changed.
+    pub fn publish_zone(&mut self, place: &HostZone, now: Instant) {
+        // Encoding cannot fail: both names are short.
+        let body = place.encode().ok().filter(|_| *place != HostZone::default());
+        self.push_shards(RecordKind::ZONE, ChunkPlacement { pieces: body.into_iter().collect(), left_out: 0 }, now);
     }
 
-    /// The instances and definitions that each member has published.
+    /// The instances and the zone that each member has published.
     pub fn services(&mut self) -> BTreeMap<HostId, Arc<ReceivedServices>> {
         let sources =
             TableSources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);

@@ -13,7 +13,8 @@ use overlay_wire::definition::message::DefinitionMessage;
 use overlay_wire::definition::{DefinitionId, VersionAuthor};
 
 use crate::definitions::{
-    DefinitionEdit, DefinitionEntry, DefinitionSigner, DefinitionSigners, Definitions, EditError, SignerScope,
+    DefinitionEdit, DefinitionEntry, DefinitionSigner, DefinitionSigners, Definitions, EditError, ImportedVersion,
+    SignerScope,
 };
 use crate::gossip::Gossip;
 use crate::gossip::replication::{COMPACTION_INTERVAL, DatagramBudget, DeliveryOutcome};
@@ -49,8 +50,15 @@ impl Gossip {
     /// Adds the definitions of an earlier run. Set the membership and the wall clock first.
     pub fn load_definitions(&mut self, saved: &Definitions, now: Instant) {
         self.refresh_signers();
-        self.replication.replica.load(saved);
-        self.refresh_mirror();
+        self.replication.replica.merge(saved.entries().cloned());
+        self.advance_replication(now);
+    }
+
+    /// Adds the versions of this host's configuration that are new and not [early](ImportedVersion::is_early). It signs them soon after.
+    pub fn import_definitions(&mut self, imports: Vec<ImportedVersion>, now_ms: u64, now: Instant) {
+        for import in imports {
+            self.replication.replica.import(import, now_ms);
+        }
         self.advance_replication(now);
     }
 
@@ -174,12 +182,10 @@ impl Gossip {
     pub(super) fn definitions_tick(&mut self, now: Instant) {
         if !self.replication.replica.is_empty() {
             self.refresh_signers();
-            self.refresh_mirror();
 
             let now_ms = self.trust.unix_now(now).unwrap_or(0).saturating_mul(1000);
             self.replication.replica.endorse(self.local.signing_key(), now_ms);
             self.forget_old_removals(now_ms, now);
-            self.publish_policy_for_older(now);
             self.replication.tick(&mut self.transport);
         }
 
@@ -189,8 +195,7 @@ impl Gossip {
 
     pub(super) fn advance_replication(&mut self, now: Instant) {
         if self.replication.advance(&mut self.transport, now) {
-            self.refresh_mirror();
-            self.reload_policy(now);
+            self.reload_policy();
             self.tables.update_lapsed_grants(self.replication.replica.definitions());
             self.rebuild_tables_if_due(now);
             self.transport.outbox.emit(GossipEvent::DefinitionsChanged);

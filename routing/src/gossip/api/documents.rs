@@ -18,10 +18,6 @@ use crate::gossip::{Gossip, labels};
 pub struct GossipShortfalls {
     /// The number of this host's entries that no member gets, by kind.
     pub left_out: BTreeMap<RecordKind, usize>,
-    /// The kinds of which this host has published a document.
-    pub in_documents: Vec<RecordKind>,
-    /// The members that cannot read those documents.
-    pub too_old: Vec<HostId>,
     /// The documents that have not arrived here.
     pub missing: Vec<MissingDocument>,
 }
@@ -30,21 +26,12 @@ impl Gossip {
     /// Everything that does not fit, or has not arrived.
     #[must_use]
     pub fn shortfalls(&self) -> GossipShortfalls {
-        let own = self.store.of_kind(self.local.host, RecordKind::DOCUMENT).filter(|record| !record.is_withdrawal());
-        let mut in_documents: Vec<RecordKind> = own.map(|record| RecordKind(record.key.shard)).collect();
-        let is_author = self.policy.get().is_some_and(|policy| policy.author == self.local.host);
-        // Older releases have no use for these: they run no proxy, and answer no name with dots.
-        in_documents.retain(|kind| !matches!(*kind, RecordKind::SITES | RecordKind::DOTTED_NAMES));
-        in_documents.retain(|kind| *kind != RecordKind::POLICY || is_author);
-        let is_old =
-            |host: &HostId| !in_documents.is_empty() && documents::reads_documents(&self.store, *host) == Some(false);
-        let too_old = self.transport.peers.keys().copied().filter(is_old).collect();
         let mut left_out: BTreeMap<RecordKind, usize> =
             self.shards.iter().filter(|(_, it)| it.left_out > 0).map(|(kind, it)| (*kind, it.left_out)).collect();
         for key in self.publisher.displaced(&self.store).filter(|key| ShardLimits::of(key.kind).is_none()) {
             *left_out.entry(key.kind).or_default() += 1;
         }
-        GossipShortfalls { left_out, in_documents, too_old, missing: self.documents.missing().collect() }
+        GossipShortfalls { left_out, missing: self.documents.missing().collect() }
     }
 
     /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.
@@ -54,7 +41,7 @@ impl Gossip {
     }
 
     /// Publishes the shards of one kind, except empty ones that never existed. Returns the records that changed.
-    pub(super) fn publish_shards(
+    pub(in crate::gossip) fn publish_shards(
         &mut self,
         kind: RecordKind,
         placed: ChunkPlacement<Vec<u8>>,
@@ -95,8 +82,7 @@ impl Gossip {
 
     /// Starts fetching the document of a newly stored DOCUMENT record.
     pub(super) fn note_document(&mut self, key: RecordKey, now: Instant) {
-        let known = if key.shard == RecordKind::POLICY.0 { self.policy.chunks() } else { Vec::new() };
-        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &known, now) {
+        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &[], now) {
             self.document_changed(key);
         }
     }
@@ -144,8 +130,5 @@ impl Gossip {
         let kind = RecordKind(key.shard);
         self.tables.record_changed(kind);
         self.transport.outbox.emit(GossipEvent::RecordChanged { key: RecordKey { kind, shard: 0, ..key } });
-        if kind == RecordKind::POLICY {
-            self.import_older_policies();
-        }
     }
 }

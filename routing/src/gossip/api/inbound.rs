@@ -61,7 +61,6 @@ impl Gossip {
 
     pub(super) fn handle_sealed(&mut self, from: DatagramPath, tag: [u8; 8], sealed: &SealedPayload<'_>, now: Instant) {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
-        self.follow_older_member(host, now);
         let message = GossipMessage::decode(&opened.message);
         if let DatagramPath::Direct(from) = from {
             self.transport.heard_from(host, from, now);
@@ -236,6 +235,9 @@ impl Gossip {
             return;
         }
         self.accept_record(content.record, now);
+        if self.transport.peers.get(&introducer.host).is_some_and(|peer| peer.refused_release.is_some()) {
+            return;
+        }
         self.contacts.answer_introduce(&mut self.transport, &self.store, &introducer);
         if let stream @ DatagramPath::IndirectPath(_) = DatagramPath::of(from) {
             indirect_path::try_path(&mut self.transport, introducer.host, stream, ProbeGoal::Replace, now);
@@ -263,7 +265,11 @@ impl Gossip {
         };
         let is_refusal = content.record.key.kind == RecordKind::AUTHORITY;
         self.accept_record(content.record, now);
-        let Some(peer) = self.transport.peers.get_mut(&host).filter(|_| !is_refusal) else { return };
+        let Some(peer) =
+            self.transport.peers.get_mut(&host).filter(|peer| !is_refusal && peer.refused_release.is_none())
+        else {
+            return;
+        };
         // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
         if let stream @ DatagramPath::IndirectPath(_) = DatagramPath::of(from) {

@@ -7,7 +7,6 @@ use overlay_wire::gossip::RecordKind;
 
 use crate::gossip::box_keys::{OVERLAP, ReplacementStage};
 use crate::gossip::pair::PairChannel;
-use crate::gossip::peer::Peer;
 use crate::gossip::replacement::{self, SETTLE_TIME};
 use crate::gossip::{Gossip, GossipEvent};
 
@@ -49,20 +48,11 @@ impl Gossip {
             ReplacementStage::Overlap { until, .. } => {
                 let has_settled = |pair: &PairChannel| pair.confirmed().is_some_and(|at| at + SETTLE_TIME <= now);
                 let settled = replacement::members_with(&self.transport, has_settled);
-                self.switch_box_key(&settled, until, now);
+                self.switch_box_key(&settled, until);
                 self.announce_box_key(now);
             }
         }
         replacement::remove_expired_keys(&mut self.transport, now);
-    }
-
-    /// Changes to the new box key at once if an older member has begun to use it.
-    pub(super) fn follow_older_member(&mut self, host: HostId, now: Instant) {
-        let ReplacementStage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
-        let Some(peer) = self.transport.peers.get(&host) else { return };
-        if peer.sees_new_key_as_restart() && peer.channel.as_ref().and_then(PairChannel::confirmed).is_some() {
-            self.switch_box_key(&[host], until, now);
-        }
     }
 
     fn publish_box_key(&mut self, now: Instant) {
@@ -81,18 +71,13 @@ impl Gossip {
     /// Changes to the new box key for the remaining members. They learn it from a first contact, or from other members.
     fn end_overlap(&mut self, until: Instant, now: Instant) {
         let remaining = replacement::members_with(&self.transport, PairChannel::has_next);
-        self.switch_box_key(&remaining, until, now);
+        self.switch_box_key(&remaining, until);
         replacement::end_replacement(&mut self.transport, now);
     }
 
-    fn switch_box_key(&mut self, members: &[HostId], until: Instant, now: Instant) {
+    fn switch_box_key(&mut self, members: &[HostId], until: Instant) {
         for &host in members {
             replacement::switch_to_new_key(&mut self.transport, host, until);
-            // The requests are repeated until they are answered, which the member can do only after it has forgotten the earlier ones.
-            if self.transport.peers.get(&host).is_some_and(Peer::sees_new_key_as_restart) {
-                self.subscribe_again(host, now);
-                self.pods.confirm(&mut self.transport, &self.store, host, now);
-            }
         }
         if !members.is_empty() {
             self.transport.outbox.emit(GossipEvent::ChannelsChanged);

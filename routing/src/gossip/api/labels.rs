@@ -50,7 +50,7 @@ impl Gossip {
         left_out
     }
 
-    /// Sets the label keys that rules name. If a container's labels overflow a record, older releases get these first.
+    /// Sets the label keys that rules name. If a container's labels overflow a record, these stay in it and so arrive first.
     pub fn prefer_labels(&mut self, keys: BTreeSet<String>, now: Instant) {
         if let Some(address_labels) = self.tables.labels.set_preferred_keys(keys) {
             self.publish_labels(&address_labels, now);
@@ -156,17 +156,8 @@ impl Gossip {
     /// Starts over with a member that has restarted. Its labels stay active until it has answered, so no flow has to wait.
     pub(super) fn renew_subscriptions(&mut self, host: HostId, now: Instant) {
         self.subscriptions.forget(host);
-        self.subscribe_again(host, now);
-    }
-
-    /// Asks a member again for all labels that it has sent by subscription.
-    pub(super) fn subscribe_again(&mut self, host: HostId, now: Instant) {
         let addresses: Vec<IpAddr> = self.tables.labels.received_from(host).map(|(address, _)| address).collect();
-        if sharing::has_feature(&self.store, host) == Some(true) {
-            self.subscriptions.request(&mut self.transport, self.tables.labels.own(), host, &addresses, now);
-        } else {
-            self.receive_labels(host, addresses.into_iter().map(|address| (address, None)).collect());
-        }
+        self.subscriptions.request(&mut self.transport, self.tables.labels.own(), host, &addresses, now);
     }
 
     /// Withdraws the records about this host's containers when the cluster becomes large, and republishes them when it shrinks.

@@ -169,7 +169,7 @@ impl Gossip {
         }
     }
 
-    /// Applies a newly stored record that affects membership, the policy, a document or the paths to a member.
+    /// Applies a newly stored record that affects membership, a document or the paths to a member.
     pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
         match key.kind {
             RecordKind::CERTIFICATE => {
@@ -178,14 +178,10 @@ impl Gossip {
                 if is_certified {
                     self.fall_back_to_certificate(key.owner, now);
                     self.refresh_cert_statuses(now);
-                    self.import_older_policies();
                     self.read_recovery_announcement(key.owner, now);
                 }
             }
             RecordKind::RECOVERY => self.read_recovery_announcement(key.owner, now),
-            RecordKind::POLICY => self.import_older_policies(),
-            // The member may have gone back to an older release.
-            RecordKind::HOST if self.has_policy_right(key.owner) => self.import_older_policies(),
             RecordKind::DOCUMENT => self.note_document(key, now),
             RecordKind::REACH => self.note_reach(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),
@@ -228,7 +224,6 @@ impl Gossip {
         self.trust.report_own_revocation(&mut self.transport.outbox);
         self.transport.outbox.emit(GossipEvent::TrustChanged);
         self.refresh_cert_statuses(now);
-        self.import_older_policies();
     }
 
     /// Checks every certificate against the wall clock.
@@ -240,7 +235,6 @@ impl Gossip {
             now,
         ) {
             self.tables.invalidate();
-            self.import_older_policies();
         }
     }
 }

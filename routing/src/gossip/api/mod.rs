@@ -14,7 +14,6 @@ mod inbound;
 mod keys;
 mod labels;
 mod members;
-mod older_releases;
 mod pods;
 mod policy;
 mod reachability;

@@ -4,19 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
+use overlay_wire::definition::VersionAuthor;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::PolicyStatus;
 
+use crate::definitions::ImportedVersion;
 use crate::gossip::Gossip;
-use crate::policy::{ClusterPolicy, stored};
+use crate::policy::{ClusterPolicy, highest_revision, stored};
 
 impl Gossip {
-    /// The revision for a change made now.
-    #[must_use]
-    pub fn next_policy_revision(&self, _now: Instant) -> u64 {
-        stored::next_revision(self.definitions())
-    }
-
     /// The cluster's policy: its current version among the definitions.
     #[must_use]
     pub fn policy(&self) -> Option<&ClusterPolicy> {
@@ -39,16 +35,33 @@ impl Gossip {
     #[must_use]
     pub fn policy_statuses(&self) -> BTreeMap<HostId, PolicyStatus> {
         let of_kind = self.store.iter().filter(|record| record.key.kind == RecordKind::POLICY_STATUS);
-        let statuses = of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?)));
-        statuses.map(|(host, status)| (host, self.policy.normalise_status(status))).collect()
+        of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?))).collect()
     }
 
-    /// Reads the policy again after the definitions have changed. Only its author republishes it for older releases at once, so that
-    /// they name the right host.
-    pub(super) fn reload_policy(&mut self, now: Instant) {
+    /// Reads the policy again after the definitions have changed.
+    pub(super) fn reload_policy(&mut self) {
         self.policy.reload(self.replication.replica.definitions(), &mut self.transport.outbox);
-        if self.policy().is_some_and(|policy| policy.author == self.local.host) {
-            self.publish_policy_for_older(now);
+    }
+
+    /// Puts the policy that was saved with the membership into the store, whose file may be behind after a crash, or lost.
+    pub(in crate::gossip) fn restore_policy(&mut self, policy: &ClusterPolicy) {
+        let unix_now = self.trust.unix_last_set().unwrap_or(0);
+        if !(1..=highest_revision(unix_now)).contains(&policy.revision) {
+            return;
         }
+
+        let name = match self.transport.peers.get(&policy.author) {
+            Some(peer) => peer.member.name.clone(),
+            None if policy.author == self.local.host => self.publisher.own().name.clone(),
+            None => policy.author.to_string(),
+        };
+        let import = ImportedVersion {
+            key: stored::key(),
+            rank: policy.revision,
+            content: stored::content(&policy.text),
+            author: VersionAuthor { host: policy.author, name },
+        };
+        self.replication.replica.import(import, unix_now.saturating_mul(1000));
+        self.reload_policy();
     }
 }

@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use overlay_wire::HostId;
+use overlay_wire::gossip::HostBody;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 use overlay_wire::membership::CaId;
 use overlay_wire::membership::authority::KEYS_SHARD;
+use overlay_wire::release::is_too_old;
 
 use crate::gossip::config::{GossipError, OwnHost};
 use crate::gossip::documents::document_key;
@@ -135,7 +138,7 @@ impl Gossip {
         }
         let mut is_same_run = false;
         if is_host {
-            let body = self.store.host_body(key.owner);
+            let body = self.admit_release(key.owner);
             is_same_run = self.transport.adopt_replaced_box_key(key.owner, body.as_ref(), now);
             self.transport.renew_channel(key.owner, body, now);
             membership::contact_new_member(&mut self.transport.peers, key.owner, now);
@@ -147,6 +150,14 @@ impl Gossip {
         self.note_membership_record(key, now);
         self.tables.record_changed(key.kind);
         self.spread(key, now);
+    }
+
+    /// Returns a member's HOST body, unless its release is too old. The record stays in the store, so that all digests agree.
+    fn admit_release(&mut self, host: HostId) -> Option<HostBody> {
+        let mut body = self.store.host_body(host);
+        let refused = body.take_if(|body| is_too_old(&body.software));
+        self.transport.peers.get_mut(&host)?.refused_release = refused.map(|body| body.software);
+        body
     }
 
     /// Accepts a record of an authority or of the recovery key. Even one that the store does not keep may settle something for good.

@@ -1,6 +1,6 @@
 //! The recovery key: announcing and pinning it, and carrying a recovery to hosts that a thief has turned against this one.
 //!
-//! Issuers announce the key that they have pinned in a record of their own, which older releases pass on unread. A recovery excludes
+//! Issuers announce the key that they have pinned in a record of their own. A recovery excludes
 //! all members. The recovering host adds those that it has certified anew, and sends them the statement with each first contact. They
 //! then renew as usual.
 

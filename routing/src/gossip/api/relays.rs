@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_INDIRECT_PATHS;
 use overlay_wire::gossip::envelope::{Envelope, JOIN_HEADER_BYTES, MAX_DATAGRAM_BYTES, SEALED};
 use overlay_wire::gossip::reach::{ReachBody, ReachMessage};
 use overlay_wire::gossip::{RecordKey, RecordKind};
@@ -189,9 +188,6 @@ impl Gossip {
     }
 
     pub(super) fn relays_tick(&mut self, now: Instant) {
-        if !self.transport.relaying.has_feature(FEATURE_INDIRECT_PATHS) {
-            return;
-        }
         self.transport.relaying.has_label = self.transport.relaying.is_labelled(self.trust.certificate());
         self.publish_reach(now);
         indirect_path::compare_tick(&mut self.transport, now);

@@ -123,7 +123,7 @@ impl Gossip {
     }
 
     fn view(&self, peer: &Peer) -> MemberView {
-        let record = self.store.host_body(peer.host);
+        let record = self.store.host_body(peer.host).filter(|_| peer.refused_release.is_none());
         MemberView {
             host: peer.host,
             name: peer.member.name.clone(),
@@ -143,6 +143,7 @@ impl Gossip {
             plain: peer.their_plain_status,
             plain_heard: replacement::acked_plain_status(&self.transport, peer),
             host_record: record.map(HostBody::own_first),
+            refused_release: peer.refused_release.clone(),
             authority: peer.authority.clone(),
             standing: peer.cert_status,
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use overlay_wire::gossip::RecordKey;
 use overlay_wire::gossip::chunks::ChunkPlacement;
 use overlay_wire::gossip::document::ShardLimits;
 use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
@@ -110,6 +111,7 @@ impl Gossip {
             self.document_changed(key);
         }
         self.adopt_shards();
+        self.withdraw_retired_records(now);
         // The predecessor has spread the others' records.
         self.spreader.retain_own_pushes(self.local.host);
 
@@ -131,8 +133,18 @@ impl Gossip {
         if let Some(Ok(definitions)) = saved.definitions.map(|blob| Definitions::decode(&blob.0, &self.local.cluster)) {
             self.load_definitions(&definitions, now);
         }
-        self.import_older_policies();
         self.transport.peers.reindex_timers();
+    }
+
+    /// Withdraws the predecessor's records of retired kinds. Members would ask in vain for the chunks of their documents.
+    fn withdraw_retired_records(&mut self, now: Instant) {
+        let is_retired = |key: &RecordKey| {
+            RecordKind::RETIRED.iter().any(|kind| key.kind == *kind || *key == document_key(key.owner, *kind))
+        };
+        let own = self.store.of_owner(self.local.host).map(|record| record.key);
+        for key in own.filter(is_retired).collect::<Vec<_>>() {
+            self.publish(key, Vec::new(), now);
+        }
     }
 
     /// Takes over how this host's entries are spread over shards. Placing them anew would hide some from members for a moment.

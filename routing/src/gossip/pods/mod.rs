@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::GossipMessage;
-use overlay_wire::gossip::body::FEATURE_PODS;
 use overlay_wire::gossip::pod_message::{PodMessage, SendReason};
 use overlay_wire::kubernetes::policy::Workload;
 use overlay_wire::{HostId, Prefix};
@@ -312,9 +311,8 @@ impl NodeSet {
         self.prefixes.get(&host)?.iter().any(|prefix| prefix.contains(address)).then_some(host)
     }
 
-    /// Whether both hosts are nodes, and the other one's release knows pod messages.
+    /// Whether both hosts are nodes, and the other one's HOST record has arrived.
     fn speaks_with(&self, store: &RecordStore, host: HostId) -> bool {
-        let has_feature = || store.host_body(host).is_some_and(|body| body.features & FEATURE_PODS != 0);
-        self.includes_self && self.prefixes.contains_key(&host) && has_feature()
+        self.includes_self && self.prefixes.contains_key(&host) && store.host_body(host).is_some()
     }
 }

@@ -8,7 +8,7 @@ use overlay_wire::definition::message::{DefinitionMessage, OfferAck, OfferReply}
 use rand_core::Rng as _;
 
 use super::puller::MergedOffer;
-use super::{is_replicating, offer, runs_older_release, send};
+use super::{is_replicating, offer, send};
 use crate::definitions::DefinitionReplica;
 use crate::gossip::peer::Peer;
 use crate::gossip::transport::GossipTransport;
@@ -29,8 +29,6 @@ pub enum DeliveryOutcome {
     Unconfirmed,
     /// It is not reachable.
     Unreachable,
-    /// It is reachable, and runs an older release that sends no acks.
-    Older,
 }
 
 /// The author's side.
@@ -63,7 +61,6 @@ impl DeliveryTracker {
         match self.acks.get(&peer.host) {
             Some(ack) => DeliveryOutcome::Confirmed(*ack),
             None if !peer.state.is_reachable() => DeliveryOutcome::Unreachable,
-            None if runs_older_release(peer) => DeliveryOutcome::Older,
             None => DeliveryOutcome::Unconfirmed,
         }
     }

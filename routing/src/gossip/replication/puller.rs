@@ -14,7 +14,7 @@ use rand_core::Rng as _;
 use super::lag::LagTracker;
 use super::pull::{DefinitionPull, PullStep};
 use super::staging::StagedVersions;
-use super::{DatagramBudget, send, supports_trial_timers};
+use super::{DatagramBudget, send};
 use crate::definitions::{DefinitionEntry, DefinitionReplica, MAX_STORED_BYTES};
 use crate::gossip::local::LocalHost;
 use crate::gossip::transport::GossipTransport;
@@ -268,9 +268,7 @@ impl PullScheduler {
 
     fn run_sessions(&mut self, transport: &mut GossipTransport, replica: &mut DefinitionReplica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
-            if transport.peers.get(&host).is_some_and(supports_trial_timers) {
-                session.pull.ask_about(self.staging.untimed.keys().copied());
-            }
+            session.pull.ask_about(self.staging.untimed.keys().copied());
 
             let round_trip = transport.peers.get(&host).and_then(|peer| peer.rtt).unwrap_or_default();
             let has = |id| replica.index().get(id).is_some() || self.staging.note_listed(host, id);

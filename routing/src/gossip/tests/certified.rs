@@ -8,7 +8,9 @@ use overlay_wire::membership::{
     MemberLabels, MemberRights, PolicyOutcome, PolicyStatus, SerialNumber, SignedCertificate,
 };
 
+use super::policy::write_policy;
 use super::sim::{Sim, address, grant, key, member, own_host, prefix};
+use crate::definitions::EditError;
 use crate::gossip::{
     CertificateStatus, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, MemberAuthority,
     MemberIntroduction, MemberState, MembershipConfig, cluster_id,
@@ -272,8 +274,7 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     sim.run_for(SECOND * 5);
     assert!(owned(&sim, "10.42.5.1") && owned(&sim, "172.20.1.1"));
     assert!((0..4).all(|at| owner(&sim, at, "172.20.2.1").is_none() && sim.state(4, at) == MemberState::Up));
-    let policy = sim.nodes[4].gossip.publish_policy(7, "default open\n", sim.now);
-    assert_eq!(policy, Err(GossipError::NoPolicyRight));
+    assert!(matches!(write_policy(&mut sim, 4, "default open\n"), Err(EditError::NoRight(_))));
     // It restarts with fresh keys: still a member, still with its path.
     let mut again = bare(4, 91, sim.now, 5000);
     let short = certify(&ca(1), Certificate { not_after: NOW + DAY, ..said(4) });
@@ -540,22 +541,19 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
 }
 
 #[test]
-fn policy_reaches_all_and_the_highest_whole_one_counts() {
+fn policy_reaches_all_and_so_does_its_status() {
     let mut sim = cluster(6, 71);
     sim.run_until(SECOND * 10, all_know_all);
     let long: String = (0..900).map(|n| format!("allow tcp/{n} from any to any\n")).collect();
     assert!(long.len() > 20_000);
-    let now = sim.now;
-    let hash = sim.nodes[0].gossip.publish_policy(1, &long, now).expect("it has the permission");
+    write_policy(&mut sim, 0, &long).expect("it has the permission");
+    let hash = crate::policy::stored::policy_hash(&long);
     let has = |sim: &Sim, revision: u64, text: &str| {
         let expected = (revision, text);
         sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|p| (p.revision, p.text.as_str()) == expected))
     };
     sim.run_until(SECOND * 5, |sim| has(sim, 1, &long));
-    let refused = sim.nodes[0].gossip.publish_policy(1, "default open\n", now);
-    assert_eq!(refused, Err(GossipError::OldRevision { revision: 1, known: 1 }));
-    let refused = sim.nodes[3].gossip.publish_policy(2, "default open\n", now);
-    assert_eq!(refused, Err(GossipError::NoPolicyRight));
+    assert!(matches!(write_policy(&mut sim, 3, "default open\n"), Err(EditError::NoRight(_))));
     let now = sim.now;
     for (at, node) in sim.nodes[..6].iter_mut().enumerate() {
         let outcome = if at == 4 { PolicyOutcome::Refused } else { PolicyOutcome::Applied };
@@ -568,8 +566,7 @@ fn policy_reaches_all_and_the_highest_whole_one_counts() {
     };
     sim.run_until(SECOND * 5, |sim| refused_at(sim) == Some(vec![key(4).host_id()]));
     // A shorter policy replaces it. Hosts that join later get it too, and its author's restart does not withdraw it.
-    let now = sim.now;
-    sim.nodes[0].gossip.publish_policy(2, "default deny\n", now).expect("newer");
+    write_policy(&mut sim, 0, "default deny\n").expect("newer");
     sim.run_until(SECOND * 5, |sim| has(sim, 2, "default deny\n"));
     let mut again = bare(0, 90, sim.now, 3000);
     again.set_membership(membership(0, certify(&ca(1), said(0)), &[1]), sim.now).expect("valid");

@@ -6,13 +6,12 @@ use std::time::Duration;
 use overlay_wire::definition::message::{DefinitionMessage, IdSubtree, OfferAck, OfferReply};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, DefinitionVersion};
 use overlay_wire::gossip::GossipMessage;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::membership::MemberRights;
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, issuer, membership, revoke, said};
-use super::sim::{Sim, address, own_host};
+use super::sim::{Sim, address};
 use crate::definitions::{DefinitionEdit, DefinitionEntry, DefinitionReplica, EditError};
-use crate::gossip::{DeliveryOutcome, OwnHost, SentRecords};
+use crate::gossip::{DeliveryOutcome, SentRecords};
 
 pub(super) fn join(sim: &mut Sim) {
     let index = sim.nodes.len();
@@ -22,7 +21,6 @@ pub(super) fn join(sim: &mut Sim) {
     }
 
     let mut gossip = bare(index, index as u8 + 1, sim.now, 1000);
-    gossip.set_own_host(OwnHost { features: FEATURE_DEFINITIONS, ..own_host(index) }, sim.now).unwrap();
     gossip.set_membership(membership(index, certify(&ca(1), certificate), &[0]), sim.now).unwrap();
     sim.push(gossip, address(index));
 }

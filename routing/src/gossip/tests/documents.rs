@@ -1,41 +1,26 @@
 //! Data that does not fit in records, which members fetch in chunks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_wire::edge::EdgeRole;
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::document::ChunkMessage;
 use overlay_wire::gossip::edge::{EdgeRoles, EgressSources};
 use overlay_wire::gossip::identities::{LabelsByAddress, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
-use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::gossip::sites::{EntryParts, SitesTable};
 use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, RecordKind};
-use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::membership::{PolicyDocument, PolicyShard, PolicyTrial, PreviousPolicy, RevisionOrigin};
-use overlay_wire::service::{Health, Instance, Registration, ServiceDefinition};
+use overlay_wire::service::{Health, Instance, Registration};
 
-use super::certified::{all_know_all, cluster};
 use super::sim::Sim;
+use crate::gossip::GossipShortfalls;
 use crate::gossip::documents::document_key;
-use crate::gossip::{GossipShortfalls, OwnHost};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Makes these nodes say that they read documents.
-fn upgrade(sim: &mut Sim, nodes: &[usize]) {
-    let now = sim.now;
-    for node in nodes {
-        let gossip = &mut sim.nodes[*node].gossip;
-        gossip.set_own_host(OwnHost { features: FEATURE_DOCUMENTS, ..gossip.own_host().clone() }, now).unwrap();
-    }
-}
-
 fn started(count: usize) -> Sim {
     let mut sim = Sim::new(count, 7);
-    upgrade(&mut sim, &Vec::from_iter(0..count));
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     sim
 }
@@ -63,11 +48,6 @@ fn instance(n: usize) -> (String, Instance) {
     (registration.id, instance)
 }
 
-fn definitions(count: usize) -> BTreeMap<String, TimedDefinition> {
-    let said = TimedDefinition { at_ms: 1 << 40, definition: Some(ServiceDefinition::default()) };
-    (0..count).map(|n| (format!("service-{n}"), said.clone())).collect()
-}
-
 /// Two dozen labels of a router, and one that sorts after them.
 fn routed(n: usize) -> LabelSet {
     let rule = |at| (format!("traefik.http.routers.site{n}-{at}.entrypoints"), "websecure".to_owned());
@@ -89,9 +69,8 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     owner.publish_names(names(1004), now);
     owner.publish_labels(&labels, now);
     owner.publish_services(&instances, now);
-    owner.publish_definitions(&HostZone::default(), &definitions(2000), &BTreeSet::new(), now);
     // Routes in further shards are ignored, and only take up space here.
-    for shard in 1..30 {
+    for shard in 1..94 {
         owner.publish(
             overlay_wire::gossip::RecordKey { shard, ..owner.local.key(RecordKind::ROUTES) },
             Vec::new(),
@@ -100,14 +79,15 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     }
     sim.run_for(SECOND * 2);
     converge(&mut sim);
-    let GossipShortfalls { left_out, in_documents, too_old, .. } = sim.nodes[0].gossip.shortfalls();
-    assert!(left_out.is_empty() && too_old.is_empty() && in_documents.contains(&RecordKind::EGRESS_SOURCES));
+    assert!(sim.nodes[0].gossip.shortfalls().left_out.is_empty());
+    let head = sim.nodes[0].gossip.record(&document_key(host, RecordKind::EGRESS_SOURCES));
+    assert!(head.is_some_and(|head| !head.is_withdrawal()));
     for node in &mut sim.nodes[1..] {
         assert_eq!(node.gossip.names()[&host], names(1004));
         let known = node.gossip.address_labels();
         assert!((0..251).all(|n| known.of_member(host, ip(n)).is_some_and(|it| **it == routed(n))));
         let heard = &node.gossip.services()[&host];
-        assert!(heard.instances.iter().eq(instances.values()) && heard.definitions == definitions(2000));
+        assert!(heard.instances.iter().eq(instances.values()));
         assert!(
             node.gossip.table_of::<EgressSources>(host) == sources && node.gossip.table_of::<EdgeRoles>(host) == roles
         );
@@ -127,7 +107,7 @@ fn one_more_entry_costs_a_few_datagrams_and_a_shrunk_document_is_withdrawn() {
     };
     assert!(publish(&mut sim, names(8000)) > 200);
     assert!(publish(&mut sim, names(8001)) < 50);
-    // Those that remain were all in the document. They move into records, where older hosts see them.
+    // Those that remain were all in the document. They move into records.
     publish(&mut sim, names(8001).split_off("project99"));
     assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
 }
@@ -158,15 +138,10 @@ fn document_that_nobody_supplies_is_reported_and_forged_pieces_are_ignored() {
 }
 
 #[test]
-fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
+fn records_hold_the_labels_that_rules_name() {
     let mut sim = Sim::new(3, 7);
-    upgrade(&mut sim, &[0, 1]);
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[0].gossip.publish_names(names(100), now);
-    assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
-    sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0))].into(), now);
-    assert_eq!(sim.nodes[0].gossip.shortfalls().too_old, [sim.id(2)]);
     let has_zone = |sim: &Sim| {
         let record = sim.nodes[0].gossip.records().find(|it| it.key.kind == RecordKind::IDENTITIES).unwrap();
         IdentitiesBody::decode(&record.body).unwrap().iter().any(|(_, labels)| labels.contains_key("zone"))
@@ -217,37 +192,6 @@ fn entries_beyond_a_full_document_are_counted() {
 }
 
 #[test]
-fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_they_refuse() {
-    let mut sim = cluster(3, 9);
-    upgrade(&mut sim, &[0, 1, 2]);
-    sim.run_until(SECOND * 20, all_know_all);
-    let rules = |from: usize| {
-        let rule = |n| format!("allow tcp/{n} from any to any name rule-{n} # {}\n", "because ".repeat(9));
-        let mut text: String = (from..from + 5000).map(rule).collect();
-        text.truncate(MAX_RULES_BYTES);
-        text
-    };
-    let previous = Some(PreviousPolicy { revision: 1, rules: rules(1) });
-    let trial = Some(PolicyTrial { seconds: 60, written: 1, previous });
-    let text = PolicyDocument { made: RevisionOrigin::Applied, rules: Some(rules(2)), trial }.emit().unwrap();
-    let now = sim.now;
-    let hash = sim.nodes[0].gossip.publish_policy(2, &text, now).unwrap();
-    // Both texts have nearly all chunks in common.
-    assert!(converge(&mut sim) < SECOND * 12);
-    assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.hash == hash && it.text == text)));
-    let records: Vec<_> = sim.nodes[1].gossip.records().filter(|it| it.key.kind == RecordKind::POLICY).collect();
-    let [notice] = records[..] else { panic!("{} records", records.len()) };
-    let notice = PolicyShard::decode(&notice.body, 0).unwrap();
-    assert!(notice.revision == 2 && PolicyDocument::parse(str::from_utf8(&notice.piece).unwrap()).is_err());
-
-    let now = sim.now;
-    sim.nodes[0].gossip.publish_policy(3, "small", now).unwrap();
-    converge(&mut sim);
-    assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.text == "small")));
-    assert_eq!(sim.nodes[0].gossip.shortfalls(), GossipShortfalls::default());
-}
-
-#[test]
 fn sites_of_a_restarted_host_stay_until_it_publishes_again() {
     let mut sim = started(2);
     let owner = sim.id(0);
@@ -256,7 +200,6 @@ fn sites_of_a_restarted_host_stay_until_it_publishes_again() {
     converge(&mut sim);
 
     sim.restart(0);
-    upgrade(&mut sim, &[0]);
     sim.run_for(SECOND * 10);
     assert_eq!(sim.nodes[1].gossip.table_of::<SitesTable>(owner), parts);
 

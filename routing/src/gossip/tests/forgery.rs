@@ -6,9 +6,7 @@ use std::net::SocketAddr;
 use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::certificate::certificate_body;
-use overlay_wire::membership::{
-    AuthorityBody, Certificate, MemberRights, PolicyShard, SerialNumber, SignedCertificate,
-};
+use overlay_wire::membership::{AuthorityBody, Certificate, MemberRights, SerialNumber, SignedCertificate};
 use overlay_wire::{Encapsulation, Mtu};
 
 use super::certified::{NOW, SECOND, all_know_all, bare, ca, certify, cluster, membership, said};
@@ -16,7 +14,6 @@ use super::sim::{address, key};
 use crate::gossip::{Gossip, MAX_MEMBERS, MemberAuthority, MembershipConfig, cluster_id};
 use crate::identity::IdentityKey;
 use crate::membership::ca_id;
-use crate::policy::stored::policy_hash;
 
 fn signed(key: &IdentityKey, owner: HostId, kind: RecordKind, shard: u16, version: u64, body: Vec<u8>) -> Record {
     let mut record = Record { key: RecordKey { owner, kind, shard }, version, body, signature: [0; 64] };
@@ -126,37 +123,6 @@ fn only_an_authority_revokes() {
     assert!(gossip.revoked().contains(&victim));
     relay(&mut gossip, certificate_record(&key(2), &certify(&ca(1), said(2))), now);
     assert!(gossip.member(victim).is_none());
-}
-
-#[test]
-fn only_the_right_in_a_valid_certificate_writes_policy() {
-    let (mut gossip, now) = target();
-    let host = key(1).host_id();
-    let publish = |gossip: &mut Gossip, revision: u64| {
-        let text = "default open\n";
-        let shards = PolicyShard::cut(revision, policy_hash(text), text.as_bytes()).expect("short");
-        for (shard, chunk) in (0..).zip(shards) {
-            relay(gossip, signed(&key(1), host, RecordKind::POLICY, shard, 5000 + revision, chunk.encode()), now);
-        }
-    };
-    publish(&mut gossip, 1);
-    assert_eq!(gossip.policy(), None);
-    // Even with permission to publish, a wrong hash or a missing chunk leaves no complete policy.
-    let lawful = Certificate { rights: MemberRights::POLICY, serial: SerialNumber(70), ..said(1) };
-    relay(
-        &mut gossip,
-        signed(&key(1), host, RecordKind::CERTIFICATE, 0, 6000, certificate_body(&certify(&ca(1), lawful))),
-        now,
-    );
-    assert_eq!(gossip.policy().map(|policy| policy.revision), Some(1), "the control: the right makes it count");
-    let wrong = PolicyShard { revision: 2, hash: [1; 32], count: 1, piece: b"default deny\n".to_vec() };
-    relay(&mut gossip, signed(&key(1), host, RecordKind::POLICY, 0, 7000, wrong.encode()), now);
-    let partial = PolicyShard { revision: 3, hash: [1; 32], count: 2, piece: vec![b'#'; 960] };
-    relay(&mut gossip, signed(&key(1), host, RecordKind::POLICY, 0, 7001, partial.encode()), now);
-    assert_eq!(gossip.policy().map(|policy| policy.revision), Some(1));
-    // An older revision in a newer record does not roll the policy back.
-    publish(&mut gossip, 4);
-    assert_eq!(gossip.policy().map(|policy| policy.revision), Some(1), "its record is older than what is held");
 }
 
 /// A member may publish any certificate that it ever had.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_RELAYS};
+use overlay_wire::gossip::body::FEATURE_RELAYS;
 use overlay_wire::gossip::envelope::{INTRODUCE, JOIN_HEADER_BYTES, introduce_header, join_header};
 use overlay_wire::membership::TokenId;
 use overlay_wire::relay::{StreamId, hello};
@@ -19,7 +19,7 @@ const TOKEN: [u8; 8] = [7; 8];
 
 fn settled() -> Sim {
     let mut sim = cluster(2, 1);
-    let own = OwnHost { features: FEATURE_INDIRECT_PATHS | FEATURE_RELAYS, ..own_host(MEMBER) };
+    let own = OwnHost { features: FEATURE_RELAYS, ..own_host(MEMBER) };
     sim.nodes[MEMBER].gossip.set_own_host(own, sim.now).unwrap();
     sim.nodes[ISSUER].gossip.set_tokens(vec![TOKEN], sim.now);
     sim.run_until(SECOND * 10, |sim| all_know_all(sim) && sim.converged());
@@ -115,7 +115,7 @@ fn join_reaches_the_issuer_during_a_flood_and_an_unmarked_one_after_it() {
         assert!(reaches_issuer(&mut sim, through, &marked), "through {through}");
 
         sim.run_for(SECOND);
-        assert!(reaches_issuer(&mut sim, through, &unmarked), "an older joiner is refused");
+        assert!(reaches_issuer(&mut sim, through, &unmarked), "an unmarked join is refused without a flood");
     }
 }
 

@@ -1,7 +1,5 @@
 //! Members prove their WireGuard keys, and a thief cannot.
 
-use overlay_wire::gossip::body::FEATURE_KEY_PROOFS;
-use overlay_wire::gossip::envelope::SEALED;
 use overlay_wire::gossip::key_proof::{self, KeyProof};
 use overlay_wire::gossip::{GossipMessage, PlainStatus};
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -21,7 +19,7 @@ fn public(secret: u8) -> [u8; 32] {
 
 /// Gives a host one secret, and has it publish the key of another.
 fn set_keys(gossip: &mut Gossip, index: usize, held: u8, published: u8, now: std::time::Instant) {
-    let own = OwnHost { features: FEATURE_KEY_PROOFS, wireguard_key: public(published), ..own_host(index) };
+    let own = OwnHost { wireguard_key: public(published), ..own_host(index) };
     gossip.set_own_host(own, now).unwrap();
     gossip.set_wireguard_secret([held; 32]);
 }
@@ -115,23 +113,4 @@ fn successor_knows_the_proofs_before_any_probe() {
     let mut sim = contested();
     sim.take_over(JUDGE, (0..3).map(member).collect(), |gossip, now| set_keys(gossip, JUDGE, 10, 10, now));
     assert!(victim_holds(&sim, 20) && !is_proven(&sim, THIEF));
-}
-
-#[test]
-fn older_member_is_sent_no_proof() {
-    // The smallest sealed datagrams are probes.
-    let probe_bytes = |sim: &mut Sim| {
-        sim.sent.clear();
-        sim.run_for(SECOND * 3);
-        let is_match = |from, to, bytes: &[u8]| from == address(JUDGE) && to == address(THIEF) && bytes[0] == SEALED;
-        sim.sent.iter().filter(|(from, to, bytes)| is_match(*from, *to, bytes)).map(|(.., it)| it.len()).min().unwrap()
-    };
-    let mut sim = contested();
-    let with_proof = probe_bytes(&mut sim);
-
-    let older = OwnHost { wireguard_key: public(30), ..own_host(THIEF) };
-    sim.nodes[THIEF].gossip.set_own_host(older, sim.now).unwrap();
-    sim.run_for(SECOND * 3);
-    assert_eq!(probe_bytes(&mut sim), with_proof - 16);
-    assert!(sim.all_up());
 }

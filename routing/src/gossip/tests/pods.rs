@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::gossip::body::{FEATURE_KEY_REPLACEMENT, FEATURE_PODS};
 use overlay_wire::gossip::pod_message::{PodRecordChunk, SendReason};
 use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_workload};
 use overlay_wire::gossip::{GossipMessage, PodMessage, RecordKind};
@@ -28,11 +27,10 @@ const THIRD: usize = 3;
 const AT_ONCE: Duration = Duration::from_millis(20);
 const EPOCH: u64 = 1000;
 
-fn boot(sim: &Sim, index: usize, epoch: u64, features: u64) -> Gossip {
+fn boot(sim: &Sim, index: usize, epoch: u64) -> Gossip {
     let mut gossip = bare(index, (index as u64 + epoch % 200 * 8) as u8, sim.now, epoch);
     let mut certificate = said(index);
     certificate.labels.extend((index != OUTSIDER).then(|| (NODE_LABEL.to_owned(), "n".to_owned())));
-    gossip.set_own_host(OwnHost { features, ..own_host(index) }, sim.now).unwrap();
     let remembered = sim.nodes.get(index).map(|node| node.gossip.records_to_save()).unwrap_or_default();
     let mut membership = membership(index, certify(&ca(1), certificate), if index == OUTSIDER { &[] } else { &[0] });
     membership.remembered = remembered;
@@ -42,7 +40,7 @@ fn boot(sim: &Sim, index: usize, epoch: u64, features: u64) -> Gossip {
 
 fn cluster(seed: u64) -> Sim {
     let mut sim = Sim::new(0, seed);
-    (0..4).for_each(|index| sim.push(boot(&sim, index, EPOCH, FEATURE_PODS), address(index)));
+    (0..4).for_each(|index| sim.push(boot(&sim, index, EPOCH), address(index)));
     sim.run_until(SECOND * 10, all_know_all);
     sim.run_for(SECOND * 2);
     sim
@@ -57,8 +55,8 @@ fn subscribed(seed: u64) -> Sim {
     sim
 }
 
-fn restart(sim: &mut Sim, index: usize, features: u64) {
-    sim.nodes[index].gossip = boot(sim, index, 2 * EPOCH + 1, features);
+fn restart(sim: &mut Sim, index: usize) {
+    sim.nodes[index].gossip = boot(sim, index, 2 * EPOCH + 1);
     sim.run_until(SECOND * 10, all_know_all);
 }
 
@@ -243,7 +241,6 @@ fn subscription_outlasts_a_take_over_of_either_end() {
         let (before, mut certificate) = (known(&sim, REQUESTER), said(index));
         certificate.labels.insert(NODE_LABEL.to_owned(), "n".to_owned());
         sim.take_over(index, Vec::new(), |gossip, now| {
-            gossip.set_own_host(OwnHost { features: FEATURE_PODS, ..own_host(index) }, now).unwrap();
             gossip.set_membership(membership(index, certify(&ca(1), certificate), &[0]), now).unwrap();
         });
         assert!(sim.all_up() && known(&sim, REQUESTER) == before);
@@ -264,7 +261,7 @@ fn restarted_owner_withdraws_nothing_until_it_publishes() {
     expect(&mut sim, SECOND, &old);
     let before = known(&sim, REQUESTER);
     changes(&mut sim);
-    restart(&mut sim, OWNER, FEATURE_PODS);
+    restart(&mut sim, OWNER);
     sim.run_for(SECOND * 60);
     assert_eq!((known(&sim, REQUESTER), changes(&mut sim)), (by_address(&old), 0));
     publish(&mut sim, &[(5, pod("a")), (6, pod("reused"))]);
@@ -278,7 +275,7 @@ fn restarted_owner_withdraws_nothing_until_it_publishes() {
 #[test]
 fn restarted_subscriber_is_introduced_again() {
     let mut sim = subscribed(6);
-    restart(&mut sim, REQUESTER, FEATURE_PODS);
+    restart(&mut sim, REQUESTER);
     sim.nodes[OWNER].gossip.introduce_pod(key(REQUESTER).host_id(), ip(5), sim.now);
     expect(&mut sim, SECOND, &[(5, pod("a"))]);
 }
@@ -415,7 +412,7 @@ fn pods_are_forgotten_when_their_node_loses_its_standing_or_prefix() {
             sim.nodes[OWNER].gossip.set_certificate(plain, sim.now).unwrap();
         },
         |sim| {
-            let moved = OwnHost { features: FEATURE_PODS, prefixes: vec![prefix("172.20.9.0/24")], ..own_host(OWNER) };
+            let moved = OwnHost { prefixes: vec![prefix("172.20.9.0/24")], ..own_host(OWNER) };
             sim.nodes[OWNER].gossip.set_own_host(moved, sim.now).unwrap();
         },
     ];
@@ -427,21 +424,6 @@ fn pods_are_forgotten_when_their_node_loses_its_standing_or_prefix() {
         assert!(changes(&mut sim) > 0);
         assert!(!sim.nodes[REQUESTER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")));
     }
-}
-
-#[test]
-fn node_of_an_older_release_is_forgotten_and_gets_no_pod_messages() {
-    let mut sim = subscribed(15);
-    restart(&mut sim, OWNER, 0);
-    assert!(known(&sim, REQUESTER).is_empty());
-    let own = [10, 42, 3, 5].into();
-    let sent = sent_by(&mut sim, REQUESTER, |sim| {
-        ask(sim, REQUESTER, &[5]);
-        sim.nodes[REQUESTER].gossip.publish_pods(&[(own, pod("a"))].into(), sim.now);
-        sim.nodes[REQUESTER].gossip.introduce_pod(key(OWNER).host_id(), own, sim.now);
-    });
-    assert_eq!(sent, 0);
-    assert!(sim.nodes[REQUESTER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")), "its pods are unknown");
 }
 
 #[test]
@@ -460,18 +442,12 @@ fn node_that_floods_requests_gets_its_budget_and_delays_nobody() {
 
 #[test]
 fn subscription_outlasts_a_new_box_key_of_the_asker() {
-    // Without the feature, the owner takes the new key for a restart.
-    for owner_features in [FEATURE_PODS, FEATURE_PODS | FEATURE_KEY_REPLACEMENT] {
-        let mut sim = subscribed(1);
-        for (index, features) in [(OWNER, owner_features), (REQUESTER, FEATURE_PODS | FEATURE_KEY_REPLACEMENT)] {
-            sim.nodes[index].gossip.set_own_host(OwnHost { features, ..own_host(index) }, sim.now).unwrap();
-        }
-        let before = box_key(&sim, REQUESTER, OWNER);
-        age(&mut sim, REQUESTER, DAY);
-        sim.run_until(SECOND * 10, |sim| box_key(sim, REQUESTER, OWNER) != before);
-        sim.run_for(AT_ONCE);
+    let mut sim = subscribed(1);
+    let before = box_key(&sim, REQUESTER, OWNER);
+    age(&mut sim, REQUESTER, DAY);
+    sim.run_until(SECOND * 10, |sim| box_key(sim, REQUESTER, OWNER) != before);
+    sim.run_for(AT_ONCE);
 
-        publish(&mut sim, &[(5, pod("c"))]);
-        expect(&mut sim, AT_ONCE, &[(5, pod("c"))]);
-    }
+    publish(&mut sim, &[(5, pod("c"))]);
+    expect(&mut sim, AT_ONCE, &[(5, pod("c"))]);
 }

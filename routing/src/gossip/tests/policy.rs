@@ -1,29 +1,38 @@
-//! The cluster's policy in the store, and beside older releases. The first two members have the permission.
+//! The cluster's policy in the store. The first two members have the permission.
 
-use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::{PolicyDocument, RevisionOrigin};
 
 use super::certified::{NOW, SECOND, issuer, revoke};
 use super::definitions::{cluster, join};
-use super::sim::{Sim, own_host};
-use crate::definitions::{DefinitionEdit, DefinitionEditor, DefinitionReplica};
+use super::sim::Sim;
+use crate::definitions::{DefinitionEdit, DefinitionEditor, DefinitionReplica, EditError};
 use crate::gossip::GossipEvent;
-use crate::gossip::policy::older_releases::complete_policy;
-use crate::policy::{PolicyTracker, stored};
+use crate::policy::{ClusterPolicy, PolicyTracker, stored};
 
 fn document(port: u16) -> String {
     let rules = Some(format!("deny tcp/{port} from any to any\n"));
     PolicyDocument { made: RevisionOrigin::Applied, rules, trial: None }.emit().unwrap()
 }
 
-fn apply(sim: &mut Sim, node: usize, port: u16) {
+pub(super) fn write_policy(sim: &mut Sim, node: usize, document: &str) -> Result<(), EditError> {
     let gossip = &mut sim.nodes[node].gossip;
     let base = gossip.definitions().current(&stored::key()).map(|entry| entry.id());
-    let edit = DefinitionEdit::Write { key: stored::key(), base, content: stored::content(&document(port)) };
-
-    let entries = gossip.sign_edits(vec![edit], NOW * 1000).unwrap();
+    let edit = DefinitionEdit::Write { key: stored::key(), base, content: stored::content(document) };
+    let entries = gossip.sign_edits(vec![edit], NOW * 1000)?;
     gossip.commit_definitions(entries, sim.now);
+    Ok(())
+}
+
+fn apply(sim: &mut Sim, node: usize, port: u16) {
+    write_policy(sim, node, &document(port)).unwrap();
     sim.run_for(SECOND);
+}
+
+/// Gives a node a policy as if it had been saved with the membership alone.
+fn restore(sim: &mut Sim, node: usize, revision: u64, port: u16) {
+    let text = document(port);
+    let policy = ClusterPolicy { revision, hash: stored::policy_hash(&text), author: sim.id(1), text };
+    sim.nodes[node].gossip.restore_policy(&policy);
 }
 
 fn has(sim: &Sim, node: usize, revision: u64, port: u16) -> bool {
@@ -46,7 +55,6 @@ fn author_that_forgot_a_revision_converges_on_the_greater_hash() {
         let is_settled =
             |sim: &Sim, node| has(sim, node, 1, winner) && sim.nodes[node].gossip.definitions().lost(0).count() == 1;
         sim.run_until(30 * SECOND, |sim| (0..3).all(|node| is_settled(sim, node)));
-        assert!(sim.nodes[2].gossip.records().all(|record| record.key.kind != RecordKind::POLICY));
     }
 }
 
@@ -74,28 +82,21 @@ fn healed_partition_marks_only_the_losing_sides_revisions_as_overwritten() {
 }
 
 #[test]
-fn policy_of_a_revoked_author_reaches_newer_and_older_members_under_its_revision() {
+fn policy_of_a_revoked_author_reaches_a_new_member_under_its_revision() {
     let mut sim = cluster(3);
-    sim.nodes[2].gossip.set_own_host(own_host(2), sim.now).unwrap();
     apply(&mut sim, 1, 1);
-    let is_mirrored_by = |sim: &Sim, node| {
-        let mirrored = complete_policy(&sim.nodes[2].gossip.store, sim.id(node));
-        mirrored.is_some_and(|policy| policy.revision == 1 && policy.text == document(1))
-    };
-    sim.run_until(10 * SECOND, |sim| is_mirrored_by(sim, 1));
 
     let mut issuer = issuer(&sim);
     revoke(&mut sim, &mut issuer, 1);
     join(&mut sim);
-    sim.run_until(20 * SECOND, |sim| is_mirrored_by(sim, 0) && has(sim, 3, 1, 1));
+    sim.run_until(20 * SECOND, |sim| has(sim, 3, 1, 1));
 }
 
 #[test]
-fn revision_of_an_older_author_is_imported_unless_it_is_impossible() {
+fn saved_revision_reaches_the_store_unless_it_is_impossible() {
     let mut sim = cluster(3);
-    sim.nodes[1].gossip.set_own_host(own_host(1), sim.now).unwrap();
     for (revision, port) in [(7, 1), (1 << 50, 2)] {
-        sim.nodes[1].gossip.publish_policy(revision, &document(port), sim.now).unwrap();
+        restore(&mut sim, 1, revision, port);
         sim.run_for(5 * SECOND);
         assert!(has(&sim, 2, 7, 1));
     }
@@ -109,9 +110,8 @@ fn revision_of_an_older_author_is_imported_unless_it_is_impossible() {
 fn dropping_the_only_version_ends_the_policy() {
     let mut sim = cluster(3);
     sim.nodes[0].alive = false;
-    sim.nodes[1].gossip.set_own_host(own_host(1), sim.now).unwrap();
-    sim.nodes[1].gossip.publish_policy(1, &document(1), sim.now).unwrap();
-    sim.run_until(5 * SECOND, |sim| has(sim, 2, 1, 1));
+    restore(&mut sim, 2, 1, 1);
+    assert!(has(&sim, 2, 1, 1));
 
     let gossip = &mut sim.nodes[2].gossip;
     gossip.discard_unconfirmed(&[stored::key()], sim.now);

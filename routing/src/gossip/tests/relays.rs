@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::envelope::join_header;
 use overlay_wire::membership::{Certificate, MemberLabels};
 use overlay_wire::relay::{FROM_RELAY, HEADER_BYTES, TO_RELAY};
@@ -12,7 +12,7 @@ use super::certified::{SECOND, all_know_all, ca, certify, cluster, said};
 use super::sim::{Nat, NatKind, Sim, address, key, member, own_host};
 use crate::gossip::{GossipEvent, IndirectPath, MemberState, OwnHost, ReflexiveUse, RelaySettings};
 
-const ALL: u64 = FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
+const ALL: u64 = FEATURE_USES_RELAYS | FEATURE_RELAYS;
 
 fn set_features(sim: &mut Sim, index: usize, features: u64) {
     let (gossip, now) = (&mut sim.nodes[index].gossip, sim.now);

@@ -1,12 +1,10 @@
-//! Box keys are replaced daily, and nothing is lost meanwhile. A host without the feature treats a new key as older releases do.
+//! Box keys are replaced daily, and nothing is lost meanwhile.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use overlay_wire::gossip::GossipMessage;
-use overlay_wire::gossip::body::{
-    FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT, FEATURE_RELAYS, FEATURE_USES_RELAYS,
-};
+use overlay_wire::gossip::body::{FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::relay::RelayHeader;
 use overlay_wire::{Encapsulation, HostId};
 
@@ -22,8 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = HOUR.saturating_mul(24);
 /// A whole replacement, with time to spare.
 const REPLACEMENT: Duration = Duration::from_secs(30);
-const OLDER: u64 = FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
-const NEWER: u64 = OLDER | FEATURE_KEY_REPLACEMENT;
+const RELAYING: u64 = FEATURE_USES_RELAYS | FEATURE_RELAYS;
 /// The interval between packets, and the time that each is under way.
 const STEP: Duration = Duration::from_millis(5);
 
@@ -155,7 +152,7 @@ fn alone(seed: u8) -> Sim {
 }
 
 fn config() -> GossipConfig {
-    let own = OwnHost { features: FEATURE_KEY_REPLACEMENT, ..own_host(0) };
+    let own = own_host(0);
     GossipConfig { identity: key(0), cluster: cluster_id("prod"), own, members: Vec::new(), foreign: Vec::new() }
 }
 
@@ -178,7 +175,7 @@ fn succeed(sim: &mut Sim, edit: impl FnOnce(&mut SavedGossip)) {
 
 fn take_over(sim: &mut Sim, index: usize) {
     sim.take_over(index, (0..3).map(member).collect(), |gossip, now| {
-        gossip.set_own_host(OwnHost { features: NEWER, ..own_host(index) }, now).unwrap();
+        gossip.set_own_host(OwnHost { features: RELAYING, ..own_host(index) }, now).unwrap();
     });
 }
 
@@ -212,7 +209,7 @@ fn successor_inherits_the_age_and_replaces_a_key_of_unknown_age_soon() {
 
 #[test]
 fn former_key_opens_nothing_after_the_overlap() {
-    let mut sim = cluster(&[NEWER, NEWER], 1);
+    let mut sim = cluster(&[RELAYING, RELAYING], 1);
     let former = box_key(&sim, 0, 0);
     let mut hold_back = |from: usize| {
         let gossip = &mut sim.nodes[from].gossip;
@@ -243,7 +240,7 @@ fn former_key_opens_nothing_after_the_overlap() {
 #[test]
 fn gre_stays_in_use_and_loses_nothing_although_workers_lag() {
     for lag in [[200, 0, 0], [0, 200, 0]] {
-        let mut sim = cluster(&[NEWER; 3], 1);
+        let mut sim = cluster(&[RELAYING; 3], 1);
         let mut traffic = Traffic::start(&mut sim, lag);
         let before = traffic.history[1][0].gre.0;
         age(&mut sim, 0, DAY);
@@ -255,23 +252,9 @@ fn gre_stays_in_use_and_loses_nothing_although_workers_lag() {
 }
 
 #[test]
-fn older_member_loses_no_plain_packet_and_gets_them_again() {
-    for lag in [[200, 0, 0], [0, 200, 0]] {
-        let mut sim = cluster(&[NEWER, OLDER, OLDER], 1);
-        let mut traffic = Traffic::start(&mut sim, lag);
-        let before = box_key(&sim, 0, 1);
-        age(&mut sim, 0, DAY);
-        traffic.run_for(&mut sim, REPLACEMENT);
-        assert!(traffic.lost == 0 && box_key(&sim, 0, 1) != before, "{} lost", traffic.lost);
-        assert!(traffic.history[..2].iter().all(|tables| tables[0].choice.outbound.is_some()));
-        assert_undisturbed(&sim);
-    }
-}
-
-#[test]
 fn two_replacements_at_about_the_same_time_lose_nothing() {
     for seconds in [0, 1, 2, 3, 5, 19] {
-        let mut sim = cluster(&[NEWER; 3], 1);
+        let mut sim = cluster(&[RELAYING; 3], 1);
         let mut traffic = Traffic::start(&mut sim, [0; 3]);
         let before = [box_key(&sim, 0, 1), box_key(&sim, 1, 0)];
         age(&mut sim, 0, DAY);
@@ -296,7 +279,7 @@ fn relayed(features: &[u64]) -> Sim {
 #[test]
 fn relay_loses_nothing_when_it_or_an_end_replaces_its_key() {
     for (replacing, lag) in [(&[0][..], [0, 0, 200]), (&[2], [200, 0, 0]), (&[2], [0, 0, 200]), (&[0, 1, 2], [0; 3])] {
-        let mut sim = relayed(&[NEWER; 3]);
+        let mut sim = relayed(&[RELAYING; 3]);
         let mut traffic = Traffic::start(&mut sim, lag);
         let before = box_key(&sim, replacing[0], 1);
         replacing.iter().for_each(|index| age(&mut sim, *index, DAY));
@@ -308,58 +291,34 @@ fn relay_loses_nothing_when_it_or_an_end_replaces_its_key() {
 }
 
 #[test]
-fn replacement_waits_up_to_a_week_while_an_older_member_is_on_a_relayed_path() {
-    for (features, replacing) in [([NEWER, NEWER, OLDER], 0), ([OLDER, NEWER, NEWER], 2)] {
-        let mut sim = relayed(&features);
-        let mut traffic = Traffic::start(&mut sim, [0; 3]);
-        let before = box_key(&sim, replacing, 1);
-        age(&mut sim, replacing, DAY * 6);
-        traffic.run_for(&mut sim, REPLACEMENT);
-        assert_eq!((traffic.lost, box_key(&sim, replacing, 1)), (0, before));
-
-        age(&mut sim, replacing, DAY * 7);
-        traffic.run_for(&mut sim, REPLACEMENT);
-        assert_ne!(box_key(&sim, replacing, 1), before);
-        assert!(
-            (1..=20).contains(&traffic.lost),
-            "{} lost, and the wait is for those of two round trips",
-            traffic.lost
-        );
-        assert_undisturbed(&sim);
-    }
-}
-
-#[test]
 fn member_that_was_cut_off_returns_without_an_alarm() {
-    for features in [NEWER, OLDER] {
-        // It misses the record, but too briefly for a verdict.
-        let mut sim = cluster(&[NEWER, features], 1);
-        age(&mut sim, 0, DAY);
-        sim.run_for(SETTLE_TIME - SECOND / 2);
-        sim.partition(&[0], &[1]);
-        let before = box_key(&sim, 0, 1);
-        sim.run_for(SECOND * 2);
-        assert!(box_key(&sim, 0, 0) != before && box_key(&sim, 0, 1) == before);
-        sim.cut.clear();
-        sim.run_for(REPLACEMENT);
-        assert_undisturbed(&sim);
+    // It misses the record, but too briefly for a verdict.
+    let mut sim = cluster(&[RELAYING; 2], 1);
+    age(&mut sim, 0, DAY);
+    sim.run_for(SETTLE_TIME - SECOND / 2);
+    sim.partition(&[0], &[1]);
+    let before = box_key(&sim, 0, 1);
+    sim.run_for(SECOND * 2);
+    assert!(box_key(&sim, 0, 0) != before && box_key(&sim, 0, 1) == before);
+    sim.cut.clear();
+    sim.run_for(REPLACEMENT);
+    assert_undisturbed(&sim);
 
-        // It misses the whole overlap.
-        sim.partition(&[0], &[1]);
-        age(&mut sim, 0, DAY);
-        sim.run_for(REPLACEMENT);
-        assert!(sim.state(1, 0) == MemberState::Down && box_key(&sim, 0, 0) != box_key(&sim, 0, 1));
-        sim.nodes.iter_mut().for_each(|node| node.events.clear());
-        sim.cut.clear();
-        sim.run_for(SECOND * 10);
-        assert_undisturbed(&sim);
-    }
+    // It misses the whole overlap.
+    sim.partition(&[0], &[1]);
+    age(&mut sim, 0, DAY);
+    sim.run_for(REPLACEMENT);
+    assert!(sim.state(1, 0) == MemberState::Down && box_key(&sim, 0, 0) != box_key(&sim, 0, 1));
+    sim.nodes.iter_mut().for_each(|node| node.events.clear());
+    sim.cut.clear();
+    sim.run_for(SECOND * 10);
+    assert_undisturbed(&sim);
 }
 
 #[test]
 fn lossy_network_marks_nobody_down() {
     for seed in 0..4 {
-        let mut sim = cluster(&[NEWER, NEWER, OLDER, 0], seed);
+        let mut sim = cluster(&[RELAYING, RELAYING, RELAYING, 0], seed);
         let before = box_key(&sim, 0, 3);
         sim.loss_percent = 10;
         age(&mut sim, 0, DAY * 7);
@@ -376,7 +335,7 @@ fn lossy_network_marks_nobody_down() {
 fn take_over_at_any_stage_of_a_replacement_loses_nothing() {
     for index in [0, 1] {
         for tenths in [15, 38, 45, 100] {
-            let mut sim = cluster(&[NEWER; 3], 1);
+            let mut sim = cluster(&[RELAYING; 3], 1);
             let mut traffic = Traffic::start(&mut sim, [0; 3]);
             let before = box_key(&sim, 0, 1);
             age(&mut sim, 0, DAY);

@@ -136,7 +136,7 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
         encapsulation: Encapsulation::Wireguard,
         mtu: Mtu::new(1420).expect("in range"),
         features: 0,
-        software: "0.1.0".into(),
+        software: "0.7.0".into(),
         prefixes: vec![prefix(&format!("10.42.{}.0/24", index + 1))],
     }
 }

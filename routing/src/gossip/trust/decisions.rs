@@ -1,7 +1,7 @@
 //! The decisions about trust that are final: retired keys, revocations, removals and the recovery key. Only a recovery undoes them.
 //!
 //! They are never worked out again from the stored records, because whoever holds a key can rewrite its records. They are saved in
-//! DECISIONS records beside the others, so one write keeps both in step. Older releases drop those records as badly signed.
+//! DECISIONS records beside the others, so one write keeps both in step.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +74,7 @@ impl TrustDecisions {
         out.chunks(MAX_BODY_BYTES).zip(0..=u16::MAX).map(record).collect()
     }
 
-    /// Reads a host's own decisions out of its saved records. `None` if an older release saved them.
+    /// Reads a host's own decisions out of its saved records. `None` if they have none.
     pub(super) fn from_records(records: &[Record], owner: HostId) -> Result<Option<Self>, DecodeError> {
         let chunks =
             records.iter().filter(|record| record.key.kind == RecordKind::DECISIONS && record.key.owner == owner);

@@ -121,7 +121,7 @@ impl MembershipHistory {
             });
             put_list(out, past.last_contact.iter(), |out, contact| {
                 put_list(out, contact.endpoints.iter().copied(), put_socket_addr);
-                out.extend_from_slice(&contact.features.to_be_bytes());
+                out.extend_from_slice(&[0; 8]);
             });
         });
     }
@@ -135,7 +135,8 @@ impl MembershipHistory {
             })?;
             let mut contacts = list(reader, |reader| {
                 let endpoints = list(reader, |reader| reader.socket_addr("endpoint"))?;
-                Ok(LastContact { endpoints, features: reader.u64("features")? })
+                reader.u64("unused bytes")?;
+                Ok(LastContact { endpoints })
             })?;
             Ok((host, HostHistory { changes, last_contact: contacts.pop() }))
         })?;

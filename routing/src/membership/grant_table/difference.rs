@@ -1,17 +1,13 @@
 //! Decides whether the certificate or the store is right when they disagree about a grant.
 //!
 //! The store wins against a certificate from before its version. A later certificate is the mistake of an issuer that had not heard of
-//! the version, a change by an older release, or the result of a version that this host lacks. Its signer tells these apart.
+//! the version, or the result of a version that this host lacks. Its signer tells these apart.
 
 use std::sync::Arc;
 
 use overlay_wire::membership::RegrantRequest;
 
 use crate::definitions::DefinitionEntry;
-
-/// The time that an author has to put a version into the certificate. Certificates are dated in seconds, so until then one from just
-/// before the version could pass for a later change.
-const SETTLING_MS: u64 = 5000;
 
 /// A grant about which a certificate and the store disagree.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +29,6 @@ pub enum CertificateSigner {
     Consulted,
     /// It does not respond, and may have a newer version.
     Unreachable,
-    /// It runs a release that changes certificates without the store.
-    OlderRelease,
 }
 
 /// The way to end a difference.
@@ -42,8 +36,6 @@ pub enum CertificateSigner {
 pub enum GrantRemedy {
     /// Have an issuer carry out [`GrantDifference::request`].
     Reissue,
-    /// Store what the certificate says.
-    Record,
     /// Change nothing yet.
     Wait,
 }
@@ -51,16 +43,14 @@ pub enum GrantRemedy {
 impl GrantDifference {
     /// Returns the way to end it. Hold the write lock, so that the store has the versions of all reachable members.
     #[must_use]
-    pub fn remedy(&self, signer: CertificateSigner, now_ms: u64) -> GrantRemedy {
+    pub fn remedy(&self, signer: CertificateSigner) -> GrantRemedy {
         if self.signed_at < self.in_force_since_ms / 1000 {
             return GrantRemedy::Reissue;
         }
 
-        let has_settled = now_ms >= self.in_force_since_ms.saturating_add(SETTLING_MS);
         match signer {
             CertificateSigner::Consulted => GrantRemedy::Reissue,
-            CertificateSigner::OlderRelease if has_settled => GrantRemedy::Record,
-            CertificateSigner::OlderRelease | CertificateSigner::Unreachable => GrantRemedy::Wait,
+            CertificateSigner::Unreachable => GrantRemedy::Wait,
         }
     }
 }

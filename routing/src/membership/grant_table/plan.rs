@@ -18,8 +18,6 @@ pub struct GrantPlan {
     pub edits: Vec<DefinitionEdit>,
     /// The grants that are not given.
     pub obstacles: Vec<(GrantName, GrantObstacle)>,
-    /// The grants that are new, each with all members that would hold its prefix.
-    pub gateways: Vec<(GrantName, Vec<HostId>)>,
 }
 
 /// The reason why a grant is not given.
@@ -81,9 +79,8 @@ impl GrantTable {
         }
 
         for (host, name) in additions {
-            match add_grant(&mut certificates, host, name.prefix) {
-                Ok(gateways) => plan.gateways.push((name, gateways)),
-                Err(refusal) => plan.obstacles.push((name, GrantObstacle::Refused(refusal))),
+            if let Err(refusal) = add_grant(&mut certificates, host, name.prefix) {
+                plan.obstacles.push((name, GrantObstacle::Refused(refusal)));
             }
         }
         plan
@@ -129,13 +126,11 @@ fn add_grant(
     certificates: &mut BTreeMap<HostId, Certificate>,
     host: HostId,
     prefix: Prefix,
-) -> Result<Vec<HostId>, GrantRefusal> {
+) -> Result<(), GrantRefusal> {
     let taken = TakenRanges { overlay: Vec::new(), certificates: certificates.values().collect() };
     let grants = grants_after(&certificates[&host], prefix, GrantAction::Give, &taken)?;
     certificates.entry(host).and_modify(|certificate| certificate.grants = grants);
-
-    let grantees = certificates.iter().filter(|(_, certificate)| certificate.grants.contains(&Grant::explicit(prefix)));
-    Ok(grantees.map(|(grantee, _)| *grantee).collect())
+    Ok(())
 }
 
 /// Returns the edits for one member. Networks that a wider one replaces are removed, so that they do not return when it ends.

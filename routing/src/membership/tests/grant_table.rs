@@ -102,7 +102,7 @@ fn lapsed_trial_of_a_wider_grant_brings_the_narrow_one_back() {
 
     cluster.now += 60;
     for difference in cluster.table().differences() {
-        assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), GrantRemedy::Reissue);
+        assert_eq!(difference.remedy(CertificateSigner::Unreachable), GrantRemedy::Reissue);
     }
     cluster.reconcile();
     assert_eq!(cluster.exported(), [LAN]);
@@ -142,8 +142,8 @@ fn old_certificate_is_reissued_whoever_signed_it() {
     cluster.certificates = old;
 
     let difference = cluster.table().differences().remove(0);
-    for signer in [CertificateSigner::Consulted, CertificateSigner::Unreachable, CertificateSigner::OlderRelease] {
-        assert_eq!(difference.remedy(signer, u64::MAX), GrantRemedy::Reissue);
+    for signer in [CertificateSigner::Consulted, CertificateSigner::Unreachable] {
+        assert_eq!(difference.remedy(signer), GrantRemedy::Reissue);
     }
 }
 
@@ -155,10 +155,8 @@ fn newer_certificate_is_undone_only_after_consulting_its_signer() {
     cluster.regrant(host, name(LAN).prefix, End);
 
     let difference = cluster.table().differences().remove(0);
-    assert_eq!(difference.remedy(CertificateSigner::Consulted, u64::MAX), GrantRemedy::Reissue);
-    assert_eq!(difference.remedy(CertificateSigner::Unreachable, u64::MAX), GrantRemedy::Wait);
-    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, cluster.now * 1000), GrantRemedy::Wait);
-    assert_eq!(difference.remedy(CertificateSigner::OlderRelease, u64::MAX), GrantRemedy::Record);
+    assert_eq!(difference.remedy(CertificateSigner::Consulted), GrantRemedy::Reissue);
+    assert_eq!(difference.remedy(CertificateSigner::Unreachable), GrantRemedy::Wait);
 
     cluster.store(cluster.table().record(host, name(LAN).prefix, &cluster.certificates[&host].certificate.grants));
     assert_eq!(cluster.table().differences(), []);

@@ -13,7 +13,7 @@ use overlay_wire::gossip::envelope::MAX_SENT_BYTES;
 use overlay_wire::membership::certificate::{certificate_body, decode_certificate_body};
 use overlay_wire::membership::{
     AuthorityBody, ClusterSettings, IssuerBody, JoinAnswer, JoinContent, MemberLabels, MemberRights, PolicyDocument,
-    PolicyShard, PolicyStatus, SignedCertificate,
+    PolicyStatus, SignedCertificate,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
@@ -41,11 +41,6 @@ pub fn formats(bytes: &[u8]) {
     }
     if let Ok(body) = IssuerBody::decode(bytes) {
         assert!(body.encode().is_ok_and(|again| bytes.starts_with(&again)));
-    }
-    for shard in [0, 1, 31] {
-        if let Ok(piece) = PolicyShard::decode(bytes, shard) {
-            assert_eq!(piece.encode(), bytes);
-        }
     }
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Ok(document) = PolicyDocument::parse(text)

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_routing::definitions::DefinitionEdit;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{
     Gossip, GossipConfig, GossipEvent, MemberIntroduction, MembershipConfig, OwnHost, StaticMember, Transmit,
@@ -12,9 +13,8 @@ use overlay_routing::gossip::{
 };
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
-use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_INDIRECT_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
-};
+use overlay_routing::policy::stored;
+use overlay_wire::gossip::body::{FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::{Grant, RouteAnnouncement, envelope};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::kubernetes::policy::{Pod, Workload};
@@ -113,7 +113,11 @@ fn script(bytes: &[u8], node: fn(usize, Instant, u64) -> Gossip, by_certificate:
                 let what = input.u8();
                 if what & 0x80 == 0 {
                     let text = "# a policy\n".repeat(usize::from(what));
-                    let _ = nodes[at].publish_policy(u64::from(what), &text, now);
+                    let base = nodes[at].definitions().current(&stored::key()).map(|entry| entry.id());
+                    let edit = DefinitionEdit::Write { key: stored::key(), base, content: stored::content(&text) };
+                    if let Ok(entries) = nodes[at].sign_edits(vec![edit], u64::from(what)) {
+                        nodes[at].commit_definitions(entries, now);
+                    }
                 } else {
                     let host = IdentityKey::from_bytes(&[what & 0x7f; 32]).host_id();
                     let body = AuthorityBody::Revoked(vec![host]);
@@ -193,7 +197,7 @@ fn node(index: usize, now: Instant, epoch: u64) -> Gossip {
             wireguard_key: [index as u8 + 1; 32],
             encapsulation: Encapsulation::Wireguard,
             mtu: Mtu::ETHERNET,
-            features: FEATURE_CLOCK | FEATURE_PODS | FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
+            features: FEATURE_USES_RELAYS | FEATURE_RELAYS,
             software: "fuzz".to_owned(),
             prefixes: vec![prefix(index).parse().expect("a fixed prefix parses")],
         },

@@ -2,7 +2,7 @@
 
 use overlay_config::{CliLayer, Config};
 use overlay_wire::Prefix;
-use overlay_wire::policy::{FilterRule, PolicyFile, PolicySet, published_text};
+use overlay_wire::policy::{FilterRule, PolicyFile, PolicySet, written_text};
 
 /// The packet-filter language: whatever parses prints to text that parses to the same value, and a file means the
 /// same once it is published.
@@ -15,7 +15,7 @@ pub fn policy(bytes: &[u8]) {
         assert_eq!(set.to_string().parse(), Ok(set));
     }
     if let Ok(file) = text.parse::<PolicyFile>() {
-        assert_eq!(published_text(&file.text).parse(), Ok(file.policy));
+        assert_eq!(written_text(&file.text).parse(), Ok(file.policy));
     }
     if let Ok(prefix) = text.parse::<Prefix>() {
         assert_eq!(prefix.to_string().parse(), Ok(prefix));

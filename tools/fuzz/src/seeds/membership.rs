@@ -6,7 +6,7 @@ use overlay_wire::gossip::codec::put_socket_addr;
 use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{
     AuthorityBody, CaId, Certificate, ClusterSettings, JoinAdmission, JoinAnswer, JoinContent, JoinRefusal,
-    MemberLabels, MemberRights, PolicyDocument, PolicyOutcome, PolicyShard, PolicyStatus, PolicyTrial, PreviousPolicy,
+    MemberLabels, MemberRights, PolicyDocument, PolicyOutcome, PolicyStatus, PolicyTrial, PreviousPolicy,
     RevisionOrigin, SerialNumber, SignedCertificate, TokenId,
 };
 use overlay_wire::policy::DefaultPolicy;
@@ -48,7 +48,6 @@ fn settings() -> ClusterSettings {
 pub(super) fn formats() -> Vec<(&'static str, Vec<u8>)> {
     let keys = AuthorityBody::Keys { key: [1; 32], successor: Some([2; 32]), retired: vec![CaId([3; 16])] };
     let revoked = AuthorityBody::Revoked(vec![HostId([1; 16]), HostId([2; 16])]);
-    let piece = PolicyShard { revision: 4, hash: [5; 32], count: 1, piece: b"default deny\n".to_vec() };
     let status =
         PolicyStatus { revision: 4, hash: [5; 32], outcome: PolicyOutcome::Refused, reason: "line 3".to_owned() };
     let previous = Some(PreviousPolicy { revision: 3, rules: "default open\n".to_owned() });
@@ -71,7 +70,6 @@ pub(super) fn formats() -> Vec<(&'static str, Vec<u8>)> {
         ("certificate-body", certificate_body(&certificate())),
         ("authority-keys", keys.encode().expect("a seed fits")),
         ("authority-revoked", revoked.encode().expect("a seed fits")),
-        ("policy-piece", piece.encode()),
         ("policy-status", status.encode()),
         ("policy-document", document.emit().expect("a seed fits").into_bytes()),
         ("join", join.encode()),
