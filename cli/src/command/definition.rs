@@ -9,7 +9,7 @@ use std::path::Path;
 use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::key_named;
-use overlay_definitions::older::requests::{entry_key, texts};
+use overlay_definitions::http::{entry_key, texts};
 use overlay_definitions::{Definition, DefinitionSet, file};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, KeyTable};

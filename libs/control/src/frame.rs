@@ -159,16 +159,6 @@ pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
     }
 }
 
-/// Returns the release that has sent the body of a request. Those before 0.5.0 do not say.
-#[must_use]
-pub fn sender_release(body: &[u8]) -> Option<String> {
-    #[derive(serde::Deserialize)]
-    struct ReleaseHeader {
-        release: String,
-    }
-    serde_json::from_slice(body).ok().map(|sender: ReleaseHeader| sender.release)
-}
-
 /// A body and the bytes behind its frame.
 pub type BodyAndRest<'a> = (&'a [u8], &'a [u8]);
 

@@ -146,12 +146,9 @@ problem_codes! {
     DockerRestart "DOCKER_RESTART" Host Flows
         "Yes, but dockerd has not read its new DNS settings."
         "Restart Docker.";
-    EgressIgnored "EGRESS_IGNORED" Host Flows
-        "Yes, but older hosts ignore egress rules."
-        "Upgrade them.";
     EphemeralKept "EPHEMERAL_KEPT" Host Flows
         "Yes, but silent [short-lived hosts](membership.md#short-lived-hosts) keep their subnets."
-        "Repair the network, upgrade older hosts, or remove them by hand.";
+        "Repair the network, or remove them by hand.";
     Firewall "FIREWALL" Host MayStop
         "Partly: another [firewall](../guide/firewalls.md) drops some."
         "Run the command shown.";
@@ -247,9 +244,9 @@ problem_codes! {
     MemberExpired "MEMBER_EXPIRED" Host MayStop
         "Not with that member: `overlay.cut_off_expired` is set, and its certificate has expired."
         "Check this host's clock. Start an issuer, or remove the member with `overlayctl node rm`.";
-    MemberTooOld "MEMBER_TOO_OLD" Host Flows
-        "Yes, but the named hosts lack some of this host's names, labels or services."
-        "Upgrade them.";
+    MemberTooOld "MEMBER_TOO_OLD" Peer MayStop
+        "Not to or from that member, whose release is before 0.6.0."
+        "There, stop overlayd, install this release, and reboot.";
     MeshDown "MESH_DOWN" Host MayStop
         "Not from this host to services in the mesh, nor to its instances under rules about requests."
         "Read `journalctl -u overlay-mesh`, or in Kubernetes the log of the node's pod of `overlay-mesh`.";
@@ -277,9 +274,6 @@ problem_codes! {
     NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
         "Use a newer kernel.";
-    OldDefault "OLD_DEFAULT" Host Flows
-        "Yes, but a site from 0.3.0 may treat requests differently than it did. It is listed under `warnings`, and `status --check` exits with 0."
-        "[Choose](releases.md#changed-defaults) by setting the key that it names.";
     SiteLacksGuard "SITE_LACKS_GUARD" Host Flows
         "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
         "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
@@ -484,7 +478,7 @@ problem_codes! {
         "Yes, but the virtual addresses of the named services lack some ports of their instances."
         "Define the service's ports.";
     RoutesLeftOut "ROUTES_LEFT_OUT" Fallback Flows
-        "Yes. Only an older Docker plugin reports it."
+        "Yes. It is saved with a container that was attached without all routes."
         "Restart the container.";
     Relayed "RELAYED" Fallback Flows
         "Yes, through another member."
@@ -514,7 +508,7 @@ problem_codes! {
         "Yes, with delays. This status lacks the filter's drop counters."
         "Try again. If it persists, check the host's load.";
     ForwardingKept "FORWARDING_KEPT" Fallback Flows
-        "Yes, but since an upgrade from 0.5.0 or earlier the host also [routes for others](../guide/firewalls.md#forwarding)."
+        "Yes, but the host also [routes for others](../guide/firewalls.md#forwarding)."
         "Remove the file shown and reboot, or rename it to keep that.";
     RulesBypassed "RULES_BYPASSED" Fallback Flows
         "Yes, also from senders that a rule of the host's firewall bans."

@@ -5,11 +5,16 @@
 
 use std::collections::BTreeSet;
 
+use std::collections::BTreeMap;
+
+use overlay_control::api::SiteDefinition;
 use overlay_routes::compose::{BaseDefinition, SettingSet};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::{self, SiteSettings};
 use overlay_routes::{ProxyDefinition, Site, ValidationError};
+use overlay_routing::definitions::Definitions;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
+use overlay_wire::gossip::sites::{EntryKey, SitesEntryKind};
 
 /// A valid definition of sites or the mesh.
 #[derive(Debug)]
@@ -105,4 +110,38 @@ impl HttpDefinition {
             Self::Proxy(_) | Self::Mesh(_) => None,
         }
     }
+}
+
+/// Converts the kind and name of a [`SiteDefinition`] to a key, without validating the name.
+///
+/// Returns `None` for the entry in which a proxy reports its state, because that is not a definition.
+#[must_use]
+pub fn key_of(subject: SitesEntryKind, name: &str) -> Option<DefinitionId> {
+    Some(DefinitionId::new(DefinitionKind::of_subject(subject)?, name))
+}
+
+/// The reverse of [`key_of`]. Returns `None` for a kind that is not about HTTP.
+#[must_use]
+pub fn entry_key(key: &DefinitionId) -> Option<EntryKey> {
+    Some((key.kind.subject()?, key.name.clone()))
+}
+
+/// Lists the definitions of sites and the mesh that are active at `now_ms`: all of them, or just the one that `only` names.
+#[must_use]
+pub fn active_definitions(store: &Definitions, only: Option<&EntryKey>, now_ms: u64) -> Vec<SiteDefinition> {
+    let mut definitions = Vec::new();
+    for entry in crate::http_entries(store) {
+        if let Some((subject, name)) = entry_key(entry.key()).filter(|key| only.is_none_or(|only| only == key))
+            && let Some(text) = crate::imported::text_at(store, entry, now_ms)
+        {
+            definitions.push(SiteDefinition { subject, name, text: Some(text.into()) });
+        }
+    }
+    definitions
+}
+
+/// Returns the texts of such a list by key.
+#[must_use]
+pub fn texts(definitions: Vec<SiteDefinition>) -> BTreeMap<DefinitionId, String> {
+    definitions.into_iter().filter_map(|found| Some((key_of(found.subject, &found.name)?, found.text?))).collect()
 }

@@ -1,7 +1,7 @@
 //! Everything that administrators define for the whole cluster: its type, its file, its changes and their trials.
 //!
 //! A [`Definition`] is text only on the control socket and in the [store](overlay_routing::definitions), which saves and exchanges
-//! it without reading it. [`older`] has all that concerns earlier releases. The crate is pure, and internal to the project.
+//! it without reading it. The crate is pure, and internal to the project.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -11,7 +11,7 @@ pub mod exposure;
 pub mod file;
 pub mod hosts;
 pub mod http;
-pub mod older;
+pub mod imported;
 pub mod proposal;
 pub mod stored;
 pub mod trial;

@@ -1,7 +1,5 @@
 //! Proposed changes, and their review by the code of each kind.
 
-pub mod older_hosts;
-
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -11,7 +9,7 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial};
 
-use crate::older::meaning;
+use crate::imported;
 
 /// The length of a trial, in milliseconds.
 const TRIAL_MS: RangeInclusive<u64> = 1000..=24 * 3600 * 1000;
@@ -70,7 +68,7 @@ impl Proposal {
     /// Returns the active text of a definition, with all that it means.
     #[must_use]
     pub fn current_text(&self, key: &DefinitionId) -> Option<Cow<'_, str>> {
-        meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)
+        imported::text_at(&self.current, self.current.current(key)?, self.now_ms)
     }
 
     /// Lengthens its trial until no stored one has the same end. That end names its timer, and an old one may have lapsed.
@@ -107,7 +105,7 @@ impl Proposal {
             Some((entry, trial)) => trial
                 .before
                 .as_deref()
-                .map(|before| meaning::with_old_defaults(&self.current, entry, before, self.now_ms)),
+                .map(|before| imported::with_old_defaults(&self.current, entry, before, self.now_ms)),
             None => current_text,
         };
         let trial = self.trial_end_ms().map(|until_ms| EntryTrial { until_ms, before: before.map(Cow::into_owned) });

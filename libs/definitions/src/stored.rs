@@ -15,7 +15,7 @@ pub use self::parsed::{ParsedDefinitions, ParsedVersion};
 
 /// The start of the text of a service from a host's configuration file.
 ///
-/// It sorts after the start of a plain text. So the mark wins over the same version from an older host, which lacks it.
+/// It sorts after the start of a plain text. So the mark wins over a migrated copy of the same version, which lacks it.
 const CONFIGURED: &str = r#"{"source":"overlayd.toml","#;
 /// The most characters of a parser's message, which may quote its input.
 const MAX_MESSAGE_CHARS: usize = 300;

@@ -14,7 +14,7 @@ use overlay_routing::policy::stored as policy;
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, TrialId};
 
 pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
-use crate::older::meaning;
+use crate::imported;
 
 /// Returns the trials that are running, by their ends.
 #[must_use]
@@ -82,7 +82,7 @@ fn end_trial(
     } else {
         let text = entry.text_at(if verdict == TrialVerdict::Confirm { now_ms } else { u64::MAX });
         Content {
-            text: text.map(|text| meaning::with_old_defaults(store, entry, text, now_ms).into_owned()),
+            text: text.map(|text| imported::with_old_defaults(store, entry, text, now_ms).into_owned()),
             trial: None,
         }
     };

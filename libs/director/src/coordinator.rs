@@ -21,7 +21,6 @@ use std::time::Instant;
 
 use overlay_control::api::{ProxyReport, ProxyState, SiteStats, TapBatch, UpstreamFailure};
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::MirrorScope;
 
 use self::mesh::MeshFeature;
 pub use self::messages::{
@@ -78,8 +77,8 @@ impl Coordinator {
     }
 
     /// Notes that gossip's definitions have changed. Other kinds than those of sites and the mesh cause no round.
-    pub fn handle_definitions(&mut self, definitions: &Definitions, mirror: MirrorScope) {
-        self.sites.handle_definitions(definitions, mirror);
+    pub fn handle_definitions(&mut self, definitions: &Definitions) {
+        self.sites.handle_definitions(definitions);
     }
 
     /// Notes that a request has written definitions to the store. [`CoordinatorAction::AcknowledgeWrites`] says when they are active.

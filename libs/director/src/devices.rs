@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_dataplane::policy::{DeviceAccess, DeviceAccessTable, HostResolver};
-use overlay_definitions::older;
 use overlay_plumbing::ipam::RESERVED;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
@@ -19,7 +18,6 @@ use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
 use overlay_wire::device::DeviceSpec;
-use overlay_wire::policy::PolicySet;
 
 pub use self::plain::DeviceHosts;
 pub use self::review::{DeviceReviewContext, check_name, review};
@@ -37,8 +35,6 @@ const WRONG_CLOCK_SLEEP: Duration = Duration::from_secs(5);
 pub(crate) fn filter_table(
     devices: &KnownDevices,
     context: &StepContext<'_>,
-    members: &[MemberView],
-    policy: &PolicySet,
     names: &impl HostResolver,
 ) -> DeviceAccessTable {
     let mut table = DeviceAccessTable::default();
@@ -57,11 +53,6 @@ pub(crate) fn filter_table(
     let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
     table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
 
-    let older = members.iter().filter(|member| older::lacks_store(member));
-    let older: BTreeSet<PrefixOwner> = older.map(|member| PrefixOwner::Member(member.host)).collect();
-    let rib = context.gossip.rib();
-    table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
-    table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
     table.is_dns_off = !context.host_info.config.dns.enabled;
     table.proxies.clone_from(&context.inputs.proxies.addresses);
     table.confirmed.clone_from(&context.inputs.proxies.confirmed_devices);

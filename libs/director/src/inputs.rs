@@ -19,7 +19,6 @@ use overlay_plumbing::HostBoundary;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::policy::PolicyRefusal;
-use overlay_services::edge::LegacyEdgeStore;
 use overlay_services::kubernetes::TableReceiver;
 use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::gossip::services::TimedDefinition;
@@ -115,12 +114,10 @@ pub trait DirectorHost {
     fn peers(&self) -> &PeerTable;
     /// The Kubernetes tables.
     fn kubernetes(&self) -> &Mutex<TableReceiver>;
-    /// A copy of the definitions of edge addresses, which the director keeps up to date.
-    fn edge_book(&self) -> &Mutex<LegacyEdgeStore>;
     /// The instances to publish, by id.
     fn instances(&self) -> BTreeMap<String, Instance>;
-    /// The service definitions in the registry's file, and which of them were written on other hosts.
-    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>);
+    /// The services of the configuration and those that have left it, each with the time of its last change.
+    fn configured_services(&self) -> BTreeMap<String, TimedDefinition>;
     /// The ports at which programs of the host itself serve instances of this catalogue.
     fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr>;
     /// The load balancer's clock at an instant, in milliseconds.

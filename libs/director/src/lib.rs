@@ -49,7 +49,6 @@ pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
 pub use node_policies::NodePolicies;
 pub use outputs::{DirectorOutputs, LogEvent, PodStats, PolicyState, PolicyStatuses, PolicyValidation};
-pub use overlay_definitions::older::edge::edge_imports;
 pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;
 pub use pod_policy::with_initial_pod_policy;

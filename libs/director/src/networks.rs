@@ -6,7 +6,7 @@ mod stored;
 mod tests;
 
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::{GossipEvent, MirrorScope};
+use overlay_routing::gossip::GossipEvent;
 use overlay_wire::definition::DefinitionKind;
 
 pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
@@ -18,7 +18,6 @@ use crate::step_context::StepContext;
 #[derive(Debug, Default)]
 pub(crate) struct NetworkFeed {
     seen: Definitions,
-    mirror: Option<MirrorScope>,
 }
 
 impl NetworkFeed {
@@ -28,13 +27,8 @@ impl NetworkFeed {
         }
 
         let current = context.gossip.definitions();
-        let mirror = Some(context.gossip.mirror());
-        context.scheduler.mark_if(
-            mirror != self.mirror || !current.has_same(&self.seen, DefinitionKind::NETWORK),
-            DirectorStep::Networks,
-        );
+        context.scheduler.mark_if(!current.has_same(&self.seen, DefinitionKind::NETWORK), DirectorStep::Networks);
         self.seen = current.clone();
-        self.mirror = mirror;
     }
 
     pub(crate) fn publish(context: &mut StepContext<'_>) {
@@ -50,6 +44,6 @@ impl NetworkFeed {
         }
 
         let defined = defined_networks(current, context.unix_ms);
-        context.gossip.set_defined_networks(defined, context.now);
+        context.gossip.set_defined_networks(defined);
     }
 }

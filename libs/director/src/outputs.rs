@@ -15,7 +15,6 @@ use overlay_routing::peering::ServiceGateway;
 use overlay_routing::policy::{PolicyRules, PolicyTracker};
 use overlay_services::{DnsZone, IndexedCatalogue};
 use overlay_wire::HostId;
-use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::membership::PolicyStatus;
 use overlay_wire::policy::PolicySet;
 
@@ -50,8 +49,6 @@ pub struct DirectorOutputs {
     pub view: Option<Arc<ClusterView>>,
     /// The catalogue.
     pub catalogue: Option<IndexedCatalogue>,
-    /// The next answer to [`DirectorHost::definitions`](crate::DirectorHost::definitions). It has to be saved.
-    pub service_definitions: Option<(BTreeMap<String, TimedDefinition>, BTreeSet<String>)>,
     /// The problems of services.
     pub service_problems: Option<Vec<Problem>>,
     /// The DNS zone.
@@ -68,8 +65,6 @@ pub struct DirectorOutputs {
     pub edge: Option<(EdgeReport, Vec<Problem>)>,
     /// How many addresses this host has begun to announce.
     pub takeovers: u64,
-    /// Whether the definitions of edge addresses have to be saved.
-    pub has_new_edge_definitions: bool,
 }
 
 /// A line for the event log: its severity, kind, subject and cause.

@@ -66,7 +66,7 @@ fn targets<'a>(
 ) -> BTreeMap<SocketAddr, ProxyTarget<'a>> {
     let mut targets = BTreeMap::<SocketAddr, ProxyTarget<'a>>::new();
     for proxy in &requirements.public {
-        // A proxy that runs only on older releases is still reached by the underlay.
+        // A proxy none of whose listeners runs is still reached by the underlay.
         if proxy.is_served
             && !requirements.listeners.iter().any(|listener| listener.proxy == proxy.name && listener.is_running)
         {

@@ -1,7 +1,7 @@
 //! The reason for a revocation, which decides whether proxies replace the keys that the host has had.
 //!
 //! A reason is a *mark*: a further id in the authority's list of revoked hosts, derived from the host's. So only an issuer can give
-//! one, it arrives with the revocation and lasts as long, and older releases pass it on. No host has such an id, because ids are hashes.
+//! one, it arrives with the revocation and lasts as long. No host has such an id, because ids are hashes.
 
 use std::collections::BTreeSet;
 

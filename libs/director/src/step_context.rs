@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use overlay_definitions::older::ExchangeContext;
 use overlay_routing::gossip::Gossip;
 
 use crate::inputs::{LatestInputs, LocalHostInfo};
@@ -22,18 +21,6 @@ pub(crate) struct StepContext<'a> {
 }
 
 impl StepContext<'_> {
-    /// Lends out what the exchange of records with older members needs.
-    pub(crate) fn exchange(&mut self) -> ExchangeContext<'_> {
-        let has_heard_members = self.has_heard_members();
-        ExchangeContext {
-            gossip: self.gossip,
-            config: &self.host_info.config,
-            now: self.now,
-            unix_ms: self.unix_ms,
-            has_heard_members,
-        }
-    }
-
     /// Whether this host has run long enough to have heard from the members.
     pub(crate) fn has_heard_members(&self) -> bool {
         self.now >= self.host_info.listening_until

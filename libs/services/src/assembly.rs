@@ -1,7 +1,7 @@
 //! How the services of all hosts become one catalogue.
 //!
-//! [`Catalogue`] merges what the hosts publish. This module decides what goes into the merge: which hosts count as present, which
-//! definitions count yet, and which virtual addresses are in their cooldown, during which no other service may get them.
+//! [`Catalogue`] merges what the hosts publish. This module decides what goes into the merge: which hosts count as present,
+//! and which virtual addresses are in their cooldown, during which no other service may get them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{HostZone, MAX_SKEW, TimedDefinition, takes_effect_in};
+use overlay_wire::gossip::HostZone;
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
 use serde::{Deserialize, Serialize};
 
@@ -29,12 +30,8 @@ pub struct HostServices {
     pub place: HostZone,
     /// The instances that it has permission to publish.
     pub instances: Vec<Instance>,
-    /// Its definitions, by service.
+    /// The services of its configuration, if it is this host and may define services.
     pub definitions: BTreeMap<String, TimedDefinition>,
-    /// Which of the definitions are copies that it stores for another host.
-    pub copies: BTreeSet<String>,
-    /// Whether it has permission to define services.
-    pub may_define: bool,
 }
 
 /// Another member: what it publishes, and how this host sees it.
@@ -61,8 +58,6 @@ pub struct CatalogueInput<'a> {
     pub previous: &'a Catalogue,
     /// The services in the cluster's store, by name.
     pub stored: BTreeMap<String, StoredService>,
-    /// The wall clock, in milliseconds since 1970.
-    pub unix_ms: u64,
 }
 
 /// Builds each catalogue from the one before and from what the hosts publish now.
@@ -70,8 +65,6 @@ pub struct CatalogueInput<'a> {
 pub struct CatalogueAssembler {
     guard: IsolationGuard,
     cooldown: VipCooldown,
-    /// When to check again on definitions that are dated in the future.
-    future_dated_deadline: Option<Instant>,
 }
 
 /// The state of a [`CatalogueAssembler`], with times that count from the moment of saving.
@@ -91,33 +84,23 @@ impl CatalogueAssembler {
     /// Restores a saved assembler.
     #[must_use]
     pub fn load(saved: SavedAssembler, now: Instant) -> Self {
-        Self {
-            guard: IsolationGuard::load(saved.guard, now),
-            cooldown: VipCooldown::load(saved.cooldown, now),
-            future_dated_deadline: None,
-        }
+        Self { guard: IsolationGuard::load(saved.guard, now), cooldown: VipCooldown::load(saved.cooldown, now) }
     }
 
     /// Builds the catalogue. Call it whenever the input changes, and at [`Self::poll_timeout`].
     pub fn handle_input(&mut self, input: CatalogueInput<'_>, now: Instant) -> Catalogue {
-        let CatalogueInput { mut own, members, ranges, previous, stored, unix_ms } = input;
-        if !own.may_define {
-            own.definitions.clear();
-            own.copies.clear();
-        }
+        let CatalogueInput { own, members, ranges, previous, stored } = input;
         let reachable = || members.iter().filter(|member| member.is_reachable).map(|member| &member.host);
         let present: BTreeSet<String> = reachable().map(|host| host.name.to_string()).collect();
         members.iter().filter(|member| member.has_left).for_each(|member| self.guard.handle_left(&member.host.name));
         let doubted = self.guard.handle_present(present.clone(), now);
-        self.future_dated_deadline = None;
         let mut reports = vec![own.into_report(HostPresence::Here)];
-        for MemberServices { mut host, .. } in members {
+        for MemberServices { host, .. } in members {
             let presence = match &*host.name {
                 name if present.contains(name) => HostPresence::Here,
                 name if doubted.contains(name) => HostPresence::Doubted,
                 _ => HostPresence::Gone,
             };
-            self.remove_future_dated(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
         }
         Catalogue::from_previous(&reports, stored, ranges, previous, &mut self.cooldown, now)
@@ -126,31 +109,14 @@ impl CatalogueAssembler {
     /// When the same input may give another catalogue.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.future_dated_deadline, self.guard.poll_timeout(), self.cooldown.poll_timeout()]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
-    /// Removes definitions dated in the future. One from a fast clock would otherwise override all others for too long.
-    fn remove_future_dated(&mut self, definitions: &mut BTreeMap<String, TimedDefinition>, unix_ms: u64, now: Instant) {
-        definitions.retain(|_, timed| {
-            let wait = takes_effect_in(timed.at_ms, unix_ms);
-            if !wait.is_zero() {
-                // This host's clock may be the wrong one, and may be corrected in the meantime.
-                let deadline = now + wait.min(MAX_SKEW.duration());
-                self.future_dated_deadline =
-                    Some(self.future_dated_deadline.map_or(deadline, |other| other.min(deadline)));
-            }
-            wait.is_zero()
-        });
+        [self.guard.poll_timeout(), self.cooldown.poll_timeout()].into_iter().flatten().min()
     }
 }
 
 impl HostServices {
     fn into_report(self, presence: HostPresence) -> HostPublication {
-        let Self { name, id, addresses, place, instances, definitions, copies, may_define: _ } = self;
-        HostPublication { name, id, addresses, presence, place, instances, definitions, copies }
+        let Self { name, id, addresses, place, instances, definitions } = self;
+        HostPublication { name, id, addresses, presence, place, instances, definitions }
     }
 }
 
@@ -166,7 +132,7 @@ mod tests {
     const NOW_MS: u64 = 1_000_000;
 
     fn host(name: &str) -> HostServices {
-        HostServices { name: name.into(), id: name.into(), may_define: true, ..HostServices::default() }
+        HostServices { name: name.into(), id: name.into(), ..HostServices::default() }
     }
 
     fn defining(name: &str, at_ms: u64) -> HostServices {
@@ -179,30 +145,14 @@ mod tests {
     }
 
     fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> CatalogueInput<'_> {
-        CatalogueInput { own, members, ranges: &[], previous, stored: BTreeMap::new(), unix_ms: NOW_MS }
+        CatalogueInput { own, members, ranges: &[], previous, stored: BTreeMap::new() }
     }
 
     #[test]
-    fn definition_from_the_future_counts_when_its_time_has_come() {
-        let (mut assembler, empty, now) = (CatalogueAssembler::default(), Catalogue::default(), Instant::now());
-        let mut assemble = |unix_ms| {
-            let input =
-                CatalogueInput { unix_ms, ..input(host("a"), vec![up(defining("b", NOW_MS + 200_000))], &empty) };
-            let count = assembler.handle_input(input, now).services.len();
-            (count, assembler.poll_timeout().map(|deadline| (deadline - now).as_secs()))
-        };
-        assert_eq!(assemble(NOW_MS), (0, Some(60)), "the clock may be corrected in the meantime");
-        assert_eq!(assemble(NOW_MS + 130_000), (0, Some(10)));
-        assert_eq!(assemble(NOW_MS + 140_000), (1, None));
-    }
-
-    #[test]
-    fn own_definition_counts_at_once_but_only_with_the_right() {
-        for (may_define, count) in [(true, 1), (false, 0)] {
-            let (own, empty) = (HostServices { may_define, ..defining("a", NOW_MS + 200_000) }, Catalogue::default());
-            let catalogue = CatalogueAssembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
-            assert_eq!(catalogue.services.len(), count);
-        }
+    fn configured_service_counts_before_it_is_stored() {
+        let empty = Catalogue::default();
+        let input = input(defining("a", NOW_MS), Vec::new(), &empty);
+        assert!(CatalogueAssembler::default().handle_input(input, Instant::now()).services.contains_key("web"));
     }
 
     #[test]
@@ -230,7 +180,7 @@ mod tests {
         let author = ServiceAuthor { node: "gone".into(), at_ms: NOW_MS };
         let stored = StoredService { definition: Some(definition.clone()), author: author.clone(), rivals: Vec::new() };
         let empty = Catalogue::default();
-        let mut input = input(host("a"), vec![up(defining("b", 5))], &empty);
+        let mut input = input(defining("b", 5), vec![up(host("a"))], &empty);
         input.stored.insert("web".to_owned(), stored);
 
         let web = &CatalogueAssembler::default().handle_input(input, Instant::now()).services["web"];

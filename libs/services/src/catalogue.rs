@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{HostZone, TimedDefinition};
+use overlay_wire::gossip::HostZone;
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::{Health, Instance, PortProtocol, ServiceDefinition, ServiceMode, ServicePort, UDP_META};
 
 mod distance;
@@ -47,10 +48,8 @@ pub struct HostPublication {
     pub place: HostZone,
     /// Its instances, limited to addresses that it has permission to publish.
     pub instances: Vec<Instance>,
-    /// The service definitions that it has outside the cluster's store; empty if it has no right to define services.
+    /// The services of its configuration, if it is this host and may define services.
     pub definitions: BTreeMap<String, TimedDefinition>,
-    /// The definitions that are copies stored for another host.
-    pub copies: BTreeSet<String>,
 }
 
 /// A host.
@@ -339,7 +338,6 @@ pub(crate) mod tests {
             place: HostZone::default(),
             instances,
             definitions: BTreeMap::new(),
-            copies: BTreeSet::new(),
         }
     }
 

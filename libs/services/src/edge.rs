@@ -4,9 +4,7 @@
 //! it there, and two announcers that hear each other agree on one. So the election holds while gossip is cut.
 
 mod announcer;
-mod legacy_store;
 mod plan;
 
 pub use announcer::{AddressCandidacy, AnnouncerStatus, EdgeAnnouncer};
-pub use legacy_store::{DefinitionKey, LegacyEdgeStore};
 pub use plan::{EdgeCandidate, EdgePlacement, plan};

@@ -19,7 +19,6 @@ mod forward;
 mod guard;
 pub mod health;
 pub mod kubernetes;
-pub mod legacy_store;
 pub mod lifecycle;
 pub mod locality;
 mod networks;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::gossip::services::HostZone;
+use overlay_wire::gossip::HostZone;
 use overlay_wire::service::{Health, LocalityLevel, LocalityMode};
 
 use crate::catalogue::{Catalogue, CatalogueService, HostDistance, ServiceMember};

@@ -6,9 +6,7 @@ use overlay_routing::gossip::{OwnHost, StaticMember, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
-use overlay_wire::gossip::body::{
-    FEATURE_INDIRECT_PATHS, FEATURE_LABEL_REQUESTS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
-};
+use overlay_wire::gossip::body::{FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{
     CaId, Certificate, ClusterSettings, MemberLabels, MemberRights, SerialNumber, SignedCertificate,
@@ -104,16 +102,10 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
         wireguard_key,
         encapsulation: Encapsulation::Wireguard,
         mtu: Mtu::new(1420).expect("1420 is a valid MTU"),
-        features: FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
-        software: "0.1.0".into(),
+        features: FEATURE_USES_RELAYS | FEATURE_RELAYS,
+        software: env!("CARGO_PKG_VERSION").into(),
         prefixes: vec![subnet(index)],
     }
-}
-
-/// A Kubernetes node's own record.
-pub(crate) fn own_node(index: usize) -> OwnHost {
-    let own = own_host(index);
-    OwnHost { features: own.features | FEATURE_LABEL_REQUESTS | FEATURE_PODS, ..own }
 }
 
 /// A host as the others' configuration names it.

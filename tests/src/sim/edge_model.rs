@@ -37,7 +37,7 @@ fn gateway(machine: &Machine, container: IpAddr) -> Option<EgressGateway> {
 }
 
 pub(super) fn check(at: usize, config: &HostConfig, machine: &Machine) -> Result<(), Broken> {
-    let (definitions, name) = (config.edge_book.lock().active(), cast::own_host(at).name);
+    let (definitions, name) = (&config.edge_definitions, cast::own_host(at).name);
     for address in announced(machine) {
         let is_named =
             definitions.iter().any(|(_, it)| it.addresses().contains(&address) && it.hosts().contains(&name));
@@ -56,9 +56,9 @@ pub(super) fn check(at: usize, config: &HostConfig, machine: &Machine) -> Result
 
 pub(super) fn check_agreement(hosts: &[(usize, &HostConfig, &Machine)]) -> Result<(), Broken> {
     for &(at, config, machine) in hosts {
-        let definitions = config.edge_book.lock().active();
-        require(definitions == hosts[0].1.edge_book.lock().active(), at, || "has other definitions".to_owned())?;
-        for (_, definition) in &definitions {
+        let definitions = &config.edge_definitions;
+        require(*definitions == hosts[0].1.edge_definitions, at, || "has other definitions".to_owned())?;
+        for (_, definition) in definitions {
             let address = definition.addresses()[0];
             let announcers: Vec<_> = hosts.iter().filter(|it| announced(it.2).any(|it| it == address)).collect();
             require(announcers.len() == 1, at, || {

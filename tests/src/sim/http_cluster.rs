@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use overlay_control::api::SiteDefinition;
+use overlay_control::api::{BaseVersion, ChangeSet, DefinitionChange};
+use overlay_definitions::http::key_of;
 use overlay_director::ClockReading;
 use overlay_director::definitions::{Proposal, ProposalReview};
-use overlay_director::sites::{KINDS, SiteContext, TrialVerdict, change_set, review, review_verdict};
+use overlay_director::sites::{KINDS, SiteContext, TrialVerdict, review, review_verdict};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::body::{FEATURE_DOCUMENTS, FEATURE_MESH};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::service::{HOSTS_META, Health, Registration};
@@ -50,7 +51,6 @@ impl HttpCluster {
                 let network = NetworkEntry { options: Default::default(), blocks: vec![block(host)] };
                 config.networks.insert("apps".to_owned(), network);
                 config.pool = vec![cast::pool()];
-                config.features |= FEATURE_DOCUMENTS | FEATURE_MESH;
             })?;
             cluster.move_backend(host, 0)?;
         }
@@ -152,7 +152,7 @@ impl HttpCluster {
         definitions: Vec<SiteDefinition>,
         trial_ms: Option<u64>,
     ) -> Result<(), Box<Violation>> {
-        let request = change_set(definitions, trial_ms).expect("the names are valid");
+        let request = change_set(definitions, trial_ms);
         self.write(author, |current, here| {
             let proposal = Proposal::new(current.clone(), request, here.now_ms).expect("the request is valid");
             review(&proposal, here)
@@ -214,4 +214,13 @@ fn block(host: usize) -> Prefix {
 fn registration(service: &str, host: usize, slot: usize) -> Registration {
     let address = block(host).nth((2 + slot as u8).into()).expect("the block has an address for each slot");
     Registration { id: service.to_owned(), ..Registration::new(service, address, 8080) }
+}
+
+/// Returns the request that writes these definitions.
+fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> ChangeSet {
+    let change = |SiteDefinition { subject, name, text }| {
+        let key = key_of(subject, &name).expect("it is a definition");
+        DefinitionChange { key, base: BaseVersion::Any, text }
+    };
+    ChangeSet { changes: definitions.into_iter().map(change).collect(), trial_ms, ..ChangeSet::default() }
 }

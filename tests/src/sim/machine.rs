@@ -10,6 +10,7 @@ use overlay_config::{Config, MemberConfig, PublicKey};
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::service::MeshTable;
+use overlay_definitions::stored::StoredText as _;
 use overlay_director::elections::{ElectionOutcome, ElectionOutcomes};
 use overlay_director::{
     ClockReading, Director, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, NodePolicies, PeerTable,
@@ -26,11 +27,11 @@ use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
-use overlay_services::edge::{AddressCandidacy, EdgeAnnouncer, LegacyEdgeStore};
+use overlay_services::edge::{AddressCandidacy, EdgeAnnouncer};
 use overlay_services::kubernetes::{KubernetesTables, TableReceiver};
 use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::definition::{Content, DefinitionId};
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE, FEATURE_TRIALS};
+use overlay_wire::edge::EdgeDefinition;
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::policy::PolicySet;
@@ -58,8 +59,6 @@ pub(crate) struct HostConfig {
     pub(crate) trusted_underlay: Vec<Prefix>,
     /// The WireGuard key that it publishes.
     pub(crate) wireguard_key: WireguardKey,
-    /// The features that it announces beyond those of every simulated node.
-    pub(crate) features: u64,
     /// The cluster's pool. The filter keeps networks apart only inside it.
     pub(crate) pool: Vec<Prefix>,
     pub(crate) networks: BTreeMap<String, NetworkEntry>,
@@ -68,8 +67,8 @@ pub(crate) struct HostConfig {
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
     /// The changes that it is about to write to the cluster's store.
     pub(crate) writes: BTreeMap<DefinitionId, Content>,
-    /// The director's copy of the edge definitions in effect.
-    pub(crate) edge_book: Mutex<LegacyEdgeStore>,
+    /// The edge definitions that its director has last acted on, by name.
+    pub(crate) edge_definitions: Vec<(String, EdgeDefinition)>,
     pub(crate) containers: OwnLabels,
     /// The addresses that it has reserved for devices.
     pub(crate) openings: HostBoundary,
@@ -106,13 +105,12 @@ impl HostConfig {
             encapsulation: Encapsulation::Wireguard,
             trusted_underlay: Vec::new(),
             wireguard_key: cast::own_host(index).wireguard_key,
-            features: FEATURE_EDGE | FEATURE_DEFINITIONS | FEATURE_TRIALS,
             pool: Vec::new(),
             networks: BTreeMap::new(),
             instances: BTreeMap::new(),
             definitions: BTreeMap::new(),
             writes: BTreeMap::new(),
-            edge_book: Mutex::default(),
+            edge_definitions: Vec::new(),
             containers: OwnLabels::default(),
             openings: HostBoundary::default(),
             policy: Arc::default(),
@@ -144,7 +142,7 @@ impl HostConfig {
 
     /// Returns the definitions on its disk.
     pub(crate) fn saved_definitions(&self) -> Definitions {
-        let Some(files) = &self.definition_files else { return Definitions::without_file() };
+        let Some(files) = &self.definition_files else { return Definitions::default() };
         let mut definitions = Definitions::decode(&files.versions, &CLUSTER).expect("the file is never damaged");
         definitions.decode_trials(&files.trials);
         definitions
@@ -225,9 +223,8 @@ impl Machine {
 
     /// Gives gossip and the director the host's present state.
     pub(crate) fn feed(&mut self, config: &HostConfig, gossip: &mut Gossip, now: Instant) {
-        let mut own = cast::own_node(config.index);
+        let mut own = cast::own_host(config.index);
         (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
-        own.features |= config.features;
         gossip.set_own_host(own, now).expect("the record is short");
         if self.saved_generation.is_none() {
             gossip.load_definitions(&config.saved_definitions(), now);
@@ -285,6 +282,9 @@ impl Machine {
         }
         let mut out = self.director.recompute(gossip, &Answers(config, &self.memory), clocks);
         self.director.end_iteration(now, Duration::ZERO);
+        if out.steps.contains(&DirectorStep::Edge) {
+            config.edge_definitions = edge_definitions(gossip.definitions(), clocks.unix_ms);
+        }
         self.apply(&mut out, config, now);
         self.save_definitions(config, gossip, now);
         out
@@ -373,16 +373,12 @@ impl DirectorHost for Answers<'_> {
         &self.1.kubernetes
     }
 
-    fn edge_book(&self) -> &Mutex<LegacyEdgeStore> {
-        &self.0.edge_book
-    }
-
     fn instances(&self) -> BTreeMap<String, Instance> {
         self.0.instances.clone()
     }
 
-    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
-        (self.0.definitions.clone(), BTreeSet::new())
+    fn configured_services(&self) -> BTreeMap<String, TimedDefinition> {
+        self.0.definitions.clone()
     }
 
     fn served(&self, _: &Catalogue) -> BTreeSet<SocketAddr> {
@@ -432,4 +428,9 @@ impl DirectorHost for Answers<'_> {
     fn random(&self) -> u32 {
         self.1.rng.lock().next_u32()
     }
+}
+
+fn edge_definitions(store: &Definitions, now_ms: u64) -> Vec<(String, EdgeDefinition)> {
+    let keys = EdgeDefinition::KINDS.iter().flat_map(|kind| store.of_kind(*kind)).map(|entry| entry.key());
+    keys.filter_map(|key| Some((key.name.clone(), EdgeDefinition::in_force(store, key, now_ms)?))).collect()
 }

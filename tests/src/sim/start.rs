@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::{Gossip, GossipConfig, MemberIntroduction, MembershipConfig, cluster_id};
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use rand_core::Rng as _;
 
 use super::cast;
@@ -78,17 +77,13 @@ impl World {
 
     /// A state machine with empty tables.
     pub(super) fn engine(&self, index: usize, seed: [u8; 32], epoch: u64, clock: Instant) -> Gossip {
-        let is_node = self.settings.members == Members::Nodes;
         let certificate = |host: usize| match self.settings.members {
             Members::Nodes => cast::node_certificate(host),
             Members::WithAuthors if host < cast::AUTHORS => cast::author_certificate(host),
             _ => cast::certificate(host),
         };
 
-        let mut own = if is_node { cast::own_node(index) } else { cast::own_host(index) };
-        if self.settings.members == Members::WithAuthors {
-            own.features |= FEATURE_DEFINITIONS | FEATURE_TRIALS;
-        }
+        let mut own = cast::own_host(index);
         if let Some(config) = self.nodes.get(index).and_then(|node| node.config.as_ref()) {
             (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
         }

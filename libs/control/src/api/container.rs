@@ -78,7 +78,7 @@ impl ContainerMatch {
 
 /// Picks the name to show from a container's names: the first one that is not its id.
 ///
-/// Older releases stored the names sorted, so the id may come first.
+/// Stored names may be sorted, so the id may come first.
 #[must_use]
 pub fn display_name(names: &[String]) -> Option<&str> {
     names.iter().find(|name| short_id(name).is_none()).or(names.first()).map(String::as_str)

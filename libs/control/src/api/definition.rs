@@ -144,7 +144,7 @@ pub struct PruneRequest {
 /// Changes that are rolled back together unless somebody confirms them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTrial {
-    /// Its id. A daemon before 0.6.0 gives none.
+    /// Its id.
     #[serde(default)]
     pub id: Option<TrialId>,
     /// The host on which they were made.

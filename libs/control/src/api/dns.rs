@@ -28,7 +28,7 @@ requests! {
             /// The servers.
             servers: Vec<IpAddr>,
         } => changes: true; answer: Done,
-        /// The status, from a daemon that answers queries on behalf of containers. Older ones refuse this request.
+        /// The status, from a daemon that answers queries on behalf of containers.
         RelayStatus => changes: false; answer: DnsStatus,
     }
 }

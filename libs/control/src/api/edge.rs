@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
-use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EgressSpec};
+use overlay_wire::edge::{EdgePurpose, EgressSpec};
 use serde::{Deserialize, Serialize};
 
-use super::answer::Done;
 use super::request_table::requests;
 
 requests! {
@@ -15,20 +14,6 @@ requests! {
     pub enum EdgeRequest, mod calls {
         /// All addresses and egress rules.
         List => changes: false; answer: EdgeReport,
-        /// Replaces a definition for the whole cluster. It is answered once the addresses are announced or it is clear why not.
-        Define {
-            /// The name of the service or of the rule.
-            name: String,
-            /// The definition.
-            definition: Box<EdgeDefinition>,
-        } => changes: true; answer: Done,
-        /// Removes a definition.
-        Remove {
-            /// The kind of definition.
-            purpose: EdgePurpose,
-            /// The name of the service or of the rule.
-            name: String,
-        } => changes: true; answer: Done,
     }
 }
 

@@ -123,8 +123,7 @@ pub struct EndpointLease {
     pub on_link: Vec<Prefix>,
     /// The MTU of the interface, in bytes.
     pub mtu: u16,
-    /// The daemon's UDP port. Containers cannot send to it, so a client that has it as its source port gets no answer. Older
-    /// daemons do not tell it.
+    /// The daemon's UDP port. Containers cannot send to it, so a client that has it as its source port gets no answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserved_port: Option<u16>,
     /// How long the daemon waits for commit or abort, in milliseconds.
@@ -167,7 +166,7 @@ pub struct EndpointInfo {
     /// Its labels.
     #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
     pub labels: LabelSet,
-    /// The names that it was given: the container's name, then aliases and the short id. Older daemons do not tell them.
+    /// The names that it was given: the container's name, then aliases and the short id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
 }

@@ -59,7 +59,7 @@ pub struct GatewayUpdate {
     pub is_tapped: bool,
     /// Whether somebody watches its counters.
     pub is_counted: bool,
-    /// The silence after which the proxy should look for another controller. Controllers up to 0.3.0 do not say.
+    /// The silence after which the proxy should look for another controller.
     pub max_silence_ms: Option<u64>,
 }
 

@@ -23,7 +23,7 @@ pub struct RouteEntry {
     pub best: bool,
     /// Why it is best, or why not.
     pub reason: String,
-    /// The purpose of the prefix. Daemons before 0.4.0 do not send it.
+    /// The purpose of the prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<RouteRole>,
 }
@@ -47,11 +47,7 @@ impl RouteEntry {
     /// Whether it is a member's own subnet, and in use.
     #[must_use]
     pub fn is_subnet_in_use(&self) -> bool {
-        match self.role {
-            Some(role) => self.best && role == RouteRole::Subnet,
-            // Older daemons are released, so their wording can no longer change.
-            None => self.reason.starts_with("HOST record"),
-        }
+        self.best && self.role == Some(RouteRole::Subnet)
     }
 }
 
@@ -357,26 +353,4 @@ pub struct Event {
     pub subject: Option<String>,
     /// The change and its cause.
     pub cause: String,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subnet_is_known_by_its_role_and_by_its_reason_only_from_older_daemons() {
-        let older = serde_json::json!({
-            "prefix": "10.42.2.0/24", "owner": "h2", "kind": "member", "metric": 0, "best": true,
-            "reason": "HOST record of h2, version 1",
-        });
-        let older: RouteEntry = serde_json::from_value(older).unwrap();
-        assert!(older.is_subnet_in_use());
-
-        let network = RouteEntry { role: Some(RouteRole::Network), ..older.clone() };
-        assert!(!network.is_subnet_in_use());
-
-        let reworded = RouteEntry { role: Some(RouteRole::Subnet), reason: "its subnet".to_owned(), ..older };
-        assert!(reworded.is_subnet_in_use());
-        assert!(!RouteEntry { best: false, ..reworded }.is_subnet_in_use());
-    }
 }

@@ -124,7 +124,7 @@ pub struct ProxyPeer {
     /// Whether it can answer the DNS challenge.
     #[serde(default)]
     pub has_dns_provider: bool,
-    /// Whether it needs authorities in the form of 0.5.0, because it runs such a release or has such a local authority.
+    /// Whether it needs authorities in the one-level form, because it has stored such a local authority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_old_authority: bool,
 }
@@ -314,7 +314,7 @@ pub struct ProxyState {
     pub is_serving: bool,
     /// The host's ports for HTTP and HTTPS.
     pub ports: [u16; 2],
-    /// The address at which it listens on both; absent if they differ, and from releases before 0.4.0.
+    /// The address at which it listens on both; absent if they differ.
     pub listens_at: Option<IpAddr>,
     /// The fingerprint by which it proves itself to its peers.
     pub key: String,

@@ -453,13 +453,9 @@ impl Request {
             Self::Assess { request, .. } => request.writes_definitions(),
             // Plugins send these, which concern only this host's part in a network.
             Self::Network(NetworkRequest::Create(_) | NetworkRequest::Remove { .. }) => false,
-            Self::Definition(_) | Self::ClusterPolicy(_) | Self::Device(_) | Self::Edge(_) | Self::Network(_) => {
-                self.is_change()
-            }
+            Self::Definition(_) | Self::ClusterPolicy(_) | Self::Device(_) | Self::Network(_) => self.is_change(),
             Self::Service(ServiceRequest::Define { .. } | ServiceRequest::Remove { .. })
-            | Self::Site(
-                SiteRequest::Write { .. } | SiteRequest::Forget { .. } | SiteRequest::Confirm | SiteRequest::Rollback,
-            )
+            | Self::Site(SiteRequest::Forget { .. } | SiteRequest::Confirm | SiteRequest::Rollback)
             | Self::Membership(MembershipRequest::RouteGrant { .. } | MembershipRequest::RouteRevoke { .. }) => true,
             _ => false,
         }

@@ -44,13 +44,6 @@ requests! {
             /// Only the one of this kind and name.
             only: Option<(SitesEntryKind, String)>,
         } => changes: false; answer: Vec<SiteDefinition>,
-        /// Replaces and removes definitions for the whole cluster, all or none.
-        Write {
-            /// The changes.
-            changes: Vec<SiteDefinition>,
-            /// The time after which they are rolled back unless confirmed, in milliseconds.
-            trial_ms: Option<u64>,
-        } => changes: true; answer: Done,
         /// Keeps the changes on trial.
         Confirm => changes: true; answer: Done,
         /// Rolls them back now.

@@ -104,7 +104,7 @@ pub struct WatchedEnd {
     /// Its name at the time, if one is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The kind of thing that has this name. A device has none, which older releases would refuse; its name is `device:NAME`.
+    /// The kind of thing that has this name. A device has none; its name is `device:NAME`.
     /// Likewise an address that the source has looked up is named `domain:NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<EndKind>,

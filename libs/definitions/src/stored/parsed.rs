@@ -17,7 +17,7 @@ use super::StoredText;
 pub struct ParsedVersion<T> {
     /// The version.
     pub entry: Arc<DefinitionEntry>,
-    /// Its time is the one that older releases see, so that all hosts settle conflicts over addresses alike.
+    /// Its definition, with the time by which all hosts settle conflicts over addresses.
     pub timed: TimedVersion<T>,
 }
 
@@ -28,7 +28,7 @@ pub struct ParsedDefinitions<T> {
     pub versions: BTreeMap<DefinitionId, ParsedVersion<T>>,
     /// The others.
     pub unreadable: BTreeMap<DefinitionId, SpecError>,
-    pub(crate) source: Definitions,
+    source: Definitions,
 }
 
 impl<T> Default for ParsedDefinitions<T> {

@@ -311,7 +311,6 @@ impl ProxyFeature for MeshFeature {
         problems.extend(unsaved);
 
         if self.is_in_use() {
-            problems.extend(mesh_problems::old_members(host));
             problems.extend(mesh_problems::unchecked_instances(host));
             problems.extend_from_slice(self.supervisor.problems());
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::policy::Selector;
 
 use super::messages::HostState;
@@ -23,27 +22,6 @@ pub(super) fn outage(host: &HostState) -> Problem {
         why: "the mesh's proxy has not started on this host, or has stopped reporting".to_owned(),
         next: next.to_owned(),
     }
-}
-
-/// Reports the members whose release has no mesh.
-pub(super) fn old_members(host: &HostState) -> Option<Problem> {
-    let old = host.view.members.iter().filter(|member| member.lacks(FEATURE_MESH));
-    let names: Vec<&String> = old.map(|member| &member.name).collect();
-    if names.is_empty() {
-        return None;
-    }
-
-    let mut why = "older releases balance by connection and ignore the rules of services".to_owned();
-    if host.has_request_rules {
-        why.push_str(", and refuse the connections that rules about requests cover");
-    }
-
-    Some(Problem {
-        code: ProblemCode::MemberTooOld.into(),
-        what: format!("the mesh does not reach {}", first_names(names)),
-        why,
-        next: "upgrade these hosts".to_owned(),
-    })
 }
 
 /// Reports this host's instances that a rule about requests covers, but that do not run in containers.

@@ -9,7 +9,6 @@ use overlay_control::ApiError;
 use overlay_control::api::{MeshServiceInfo, MeshTables, Problem, ProxyTables};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::attachment::LocalAttachments;
-use overlay_routing::definitions::ImportedVersion;
 use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
@@ -120,8 +119,6 @@ pub struct SitePublication {
     pub(super) document: Option<EntryParts>,
     /// The members that should get it first.
     pub(super) first_to: Vec<HostId>,
-    /// The versions from older members that the store lacks.
-    pub(super) imports: Vec<ImportedVersion>,
 }
 
 impl SitePublication {
@@ -130,7 +127,6 @@ impl SitePublication {
         if let Some(document) = &self.document {
             gossip.publish_table::<SitesTable>(document, &self.first_to, now.instant);
         }
-        gossip.import_definitions(self.imports, now.unix_ms, now.instant);
     }
 }
 

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRunState, ProxyState, ProxyTables, UpstreamFailure};
-use overlay_routing::definitions::{Definitions, ImportedVersion};
-use overlay_routing::gossip::MirrorScope;
+use overlay_routing::definitions::Definitions;
 use overlay_wire::HostId;
 use overlay_wire::definition::DefinitionKind;
 use overlay_wire::gossip::sites::EntryParts;
@@ -43,9 +42,8 @@ pub(super) struct SitesFeature {
     /// The members whose documents have changed since they were read.
     unread: BTreeSet<HostId>,
     last_write: WriteId,
-    /// The definitions at their last change, and the part of them that older members need.
+    /// The definitions at their last change.
     definitions: Definitions,
-    mirror: MirrorScope,
     /// The plan in effect, without its tables and document.
     plan: Arc<SitesPlan>,
     /// The requirements that the director has been given.
@@ -69,8 +67,6 @@ struct SitesProgress {
     pending_plan: Option<SitesPlan>,
     /// Whether the packet path and the proxy may act on the newest plan.
     is_plan_complete: bool,
-    /// The versions from older members that gossip has not been given yet.
-    imports: Vec<ImportedVersion>,
     /// This host's document, as gossip has it.
     document: Option<EntryParts>,
     /// Definitions that the mesh has not been given yet.
@@ -92,7 +88,6 @@ impl SitesFeature {
             unread: BTreeSet::new(),
             last_write: WriteId::default(),
             definitions: Definitions::default(),
-            mirror: MirrorScope::Nothing,
             plan: Arc::default(),
             requirements: Arc::new(saved.facts),
             tables: Arc::default(),
@@ -123,17 +118,16 @@ impl SitesFeature {
         }
     }
 
-    pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: MirrorScope) {
+    pub(super) fn handle_definitions(&mut self, definitions: &Definitions) {
         let concerns_urls =
             self.plan.urls.has_any && !definitions.has_same(&self.definitions, DefinitionKind::PUBLIC_ADDRESS);
         let forgets_guards = !definitions.has_same(&self.definitions, DefinitionKind::KEPT_GUARDS);
-        if mirror != self.mirror || concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {
+        if concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {
             self.progress.has_new_definitions = true;
             self.progress.has_updates = true;
         }
 
         self.definitions = definitions.clone();
-        self.mirror = mirror;
     }
 
     pub(super) fn handle_write(&mut self) -> WriteId {
@@ -144,7 +138,6 @@ impl SitesFeature {
     pub(super) fn handle_plan(&mut self, planned: PlannedSites) {
         self.progress.pending_plan = Some(planned.plan);
         self.progress.is_plan_complete = planned.is_complete;
-        self.progress.imports = planned.imports;
         self.progress.must_save = planned.must_save;
     }
 
@@ -326,13 +319,12 @@ impl ProxyFeature for SitesFeature {
             document = Some(planned);
         }
 
-        let imports = take(&mut progress.imports);
-        if facts.is_none() && document.is_none() && imports.is_empty() {
+        if facts.is_none() && document.is_none() {
             return None;
         }
         Some(CoordinatorJob::OpenSiteWays {
             facts,
-            publication: SitePublication { document, first_to: plan.waiting.clone(), imports },
+            publication: SitePublication { document, first_to: plan.waiting.clone() },
         })
     }
 

@@ -15,8 +15,9 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::definitions::Proposal;
+use crate::sites::tests::change_set;
 use crate::sites::tests::commit;
-use crate::sites::{GossipInputs, SavedSites, SitePlanner, change_set, review};
+use crate::sites::{GossipInputs, SiteCheckpoint, SitePlanner, review};
 
 const OWN: HostId = HostId([1; 16]);
 const CONFIG: &str =
@@ -50,7 +51,7 @@ struct Seen {
 
 impl Driver {
     /// A host that has just started with these files.
-    fn load(sites: SavedSites, mesh: SavedMesh) -> Self {
+    fn load(sites: SiteCheckpoint, mesh: SavedMesh) -> Self {
         let host = HostState {
             id: OWN,
             config: Arc::new(Config::parse(CONFIG, "file").unwrap()),
@@ -62,10 +63,10 @@ impl Driver {
             has_request_rules: false,
         };
         let now = ClockReading { instant: Instant::now(), unix_ms: 1_000_000 };
-        let mut coordinator = Coordinator::new(sites.checkpoint.clone(), mesh);
+        let mut coordinator = Coordinator::new(sites.clone(), mesh);
         coordinator.handle_start(&host, now.instant);
 
-        let planner = SitePlanner::load(sites.checkpoint);
+        let planner = SitePlanner::load(sites);
         Self {
             coordinator,
             planner,
@@ -80,7 +81,7 @@ impl Driver {
 
     /// A host without definitions that has heard from the members.
     fn idle() -> Self {
-        let mut driver = Self::load(SavedSites::default(), SavedMesh::default());
+        let mut driver = Self::load(SiteCheckpoint::default(), SavedMesh::default());
         driver.coordinator.handle_input(CoordinatorInput::MembersHeard);
         driver.run_for(SECOND);
         driver
@@ -109,11 +110,11 @@ impl Driver {
         let here = inputs.site_context(&gossip_inputs, self.now.unix_ms);
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
 
-        let request = change_set(vec![change], trial_ms).unwrap();
+        let request = change_set(vec![change], trial_ms);
         let proposal = Proposal::new(self.store.clone(), request, here.now_ms).unwrap();
         commit(&mut self.store, review(&proposal, &here), here.now_ms).unwrap();
 
-        self.coordinator.handle_definitions(&self.store, MirrorScope::Nothing);
+        self.coordinator.handle_definitions(&self.store);
         self.coordinator.handle_write()
     }
 
@@ -169,9 +170,7 @@ impl Driver {
                 JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &gossip_inputs, self.now.unix_ms)))
             }
             CoordinatorJob::OpenSiteWays { .. } => JobResult::WayOpened(ProxyKind::Sites),
-            CoordinatorJob::SaveSites => {
-                JobResult::Saved(ProxyKind::Sites, self.planner.save(OWN, self.now.unix_ms, |_| self.disk.clone()))
-            }
+            CoordinatorJob::SaveSites => JobResult::Saved(ProxyKind::Sites, self.planner.save(|_| self.disk.clone())),
             CoordinatorJob::PlanMesh(job) => {
                 JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), self.now.unix_ms)))
             }
@@ -255,7 +254,7 @@ fn changed_definition_causes_a_plan_only_if_it_concerns_sites() {
         );
         driver.seen.site_plans = 0;
 
-        driver.coordinator.handle_definitions(&driver.store, MirrorScope::Nothing);
+        driver.coordinator.handle_definitions(&driver.store);
         driver.run_for(Duration::ZERO);
         assert_eq!(driver.seen.site_plans, plans);
     }
@@ -283,7 +282,7 @@ fn proxies_and_writers_hear_nothing_until_the_way_is_open() {
 
 #[test]
 fn plan_begun_before_the_members_were_heard_reaches_no_proxy() {
-    let mut driver = Driver::load(SavedSites::default(), SavedMesh::default());
+    let mut driver = Driver::load(SiteCheckpoint::default(), SavedMesh::default());
     driver.define_proxy();
     driver.run_except(opens_path);
 
@@ -368,7 +367,7 @@ fn unconfirmed_site_goes_at_the_end_of_its_trial() {
 
     // Gossip ends the trial, and passes the changed store on.
     driver.store.lapse_trials(driver.now.unix_ms + 1);
-    driver.coordinator.handle_definitions(&driver.store, MirrorScope::Nothing);
+    driver.coordinator.handle_definitions(&driver.store);
     driver.coordinator.handle_input(CoordinatorInput::Document(OWN));
     driver.run_for(SECOND);
     assert_eq!(driver.site_count(), 0);

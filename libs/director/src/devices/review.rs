@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use overlay_control::api::{ChangeSource, DeviceDefinition};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::older::{self, FIRST_WITH_STORE};
 use overlay_forwarder::wireguard::{PublicKeyBytes, is_low_order};
 use overlay_routing::networks::ClusterNetworks;
 use overlay_routing::ownership::PrefixOwner;
@@ -63,7 +62,6 @@ pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> Proposa
     }
 
     reviewer.check_together();
-    reviewer.note_older_hosts();
     reviewer.review
 }
 
@@ -188,12 +186,6 @@ impl<'a> DeviceReviewer<'a> {
                 why: format!("{host} is a Kubernetes node, and does not accept devices"),
             });
         }
-        if hosts.members.iter().any(|member| member.host == device.host && older::lacks_store(member)) {
-            return Err(SpecError {
-                field: "host",
-                why: format!("{host} needs release {FIRST_WITH_STORE} or later for devices"),
-            });
-        }
         Ok(())
     }
 
@@ -246,15 +238,6 @@ impl<'a> DeviceReviewer<'a> {
         let unknown = first_names(device.networks.iter().filter(|name| !exists(name)));
         if !unknown.is_empty() {
             let note = format!("{key} names networks that do not exist yet: {unknown}; see `overlayctl network list`");
-            self.review.notes.push(note);
-        }
-    }
-
-    fn note_older_hosts(&mut self) {
-        let older = self.context.hosts.members.iter().filter(|member| older::lacks_store(member));
-        let older = first_names(older.map(|member| &member.name));
-        if !older.is_empty() && !self.changed.is_empty() {
-            let note = format!("these hosts do not know devices, and may refuse them until they are upgraded: {older}");
             self.review.notes.push(note);
         }
     }

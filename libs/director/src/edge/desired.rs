@@ -117,7 +117,7 @@ impl DesiredAddresses {
         }
     }
 
-    /// Adds the addresses of a proxy. Older releases do not know them, so they are shared with nothing.
+    /// Adds the addresses of a proxy. They are shared with nothing.
     pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: EdgeContext<'_>) {
         let name = address_user(&proxy.name);
         for address in &proxy.public.addresses {

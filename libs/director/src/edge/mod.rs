@@ -18,13 +18,13 @@ use overlay_control::ProblemCode;
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::egress::{EgressGateway, EgressTable};
 use overlay_plumbing::tables::edge::EdgeRules;
-use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, MirrorScope};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberView};
 use overlay_routing::ownership::PrefixOwner;
-use overlay_services::edge::{AnnouncerStatus, DefinitionKey, EdgeCandidate, EdgePlacement, plan};
+use overlay_services::edge::{AnnouncerStatus, EdgeCandidate, EdgePlacement, plan};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::{EdgeDefinition, EdgePurpose, EdgeRole, EgressSpec};
 use overlay_wire::gossip::body::FEATURE_NAT;
-use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, PublishedTable as _, TimedEdgeDefinition};
+use overlay_wire::gossip::edge::{EdgeRoles, EgressSources, PublishedTable as _};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -40,11 +40,8 @@ use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
 use crate::view::announced_in_use;
 use crate::{ClusterView, DirectorStep};
-use overlay_definitions::older;
 use overlay_definitions::stored::ParsedDefinitions;
 
-/// The interval at which a version from a fast clock is tried again.
-const EARLY_RETRY: Duration = Duration::from_secs(1);
 /// Records that arrive within this time are taken together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How often members' lists of containers are read at most, because each change costs a gateway a run of `nft`.
@@ -59,7 +56,6 @@ const PROMPT_ROUNDS: u8 = 2;
 struct EdgeRecords {
     stances: BTreeMap<IpAddr, EdgeRole>,
     sources: EgressByContainer,
-    definitions: BTreeMap<DefinitionKey, TimedEdgeDefinition>,
 }
 
 /// The decisions of one refresh.
@@ -91,8 +87,6 @@ pub(crate) struct EdgeManager {
     /// How often this host had seen a conflicting announcer of each address at the last refresh.
     rivals: BTreeMap<IpAddr, u32>,
     definitions: ParsedDefinitions<EdgeDefinition>,
-    /// The share of them that was last published for older hosts.
-    mirror: Option<MirrorScope>,
     own: EdgeRecords,
     members: BTreeMap<HostId, EdgeRecords>,
     /// The members whose records have changed since they were read.
@@ -114,10 +108,10 @@ impl EdgeManager {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.scheduler.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), DirectorStep::Edge);
+            context.scheduler.mark_if(has_changed, DirectorStep::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
-            && [EdgeRoles::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
+            && [EdgeRoles::KIND, EgressSources::KIND].contains(&key.kind)
             && key.owner != context.gossip.host_id()
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
@@ -165,7 +159,6 @@ impl EdgeManager {
         for host in std::mem::take(&mut self.changed) {
             let records = self.members.entry(host).or_default();
             records.stances = gossip.table_of::<EdgeRoles>(host);
-            records.definitions = gossip.table_of::<EdgeDefinitions>(host);
         }
         if !self.changed_sources.is_empty() && self.sources_due.is_none_or(|due| due <= now) {
             self.sources_due = Some(now + SOURCES_INTERVAL);
@@ -197,7 +190,7 @@ impl EdgeManager {
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
             context.scheduler.mark_at(DirectorStep::Edge, at);
         }
-        self.refresh_definitions(context, members);
+        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
         let definitions = self.active_definitions(services);
         let (mut desired, rules) = {
             let receiver = context.host.kubernetes().lock();
@@ -273,31 +266,8 @@ impl EdgeManager {
     fn report(&mut self, context: &mut StepContext<'_>, plan: &EdgePlan, view: &ClusterView) {
         let (own, name) = (context.gossip.host_id(), &context.host_info.config.node.name);
         let name_of = |host| if host == own { name.clone() } else { view.name_of(host, context.host.peers()) };
-        let (addresses, mut problems) = self.reporting.report(plan, &context.inputs.elections, name_of, context.now);
-        problems.extend(report::ignoring_members(&view.members).filter(|_| !plan.rules.is_empty()));
+        let (addresses, problems) = self.reporting.report(plan, &context.inputs.elections, name_of, context.now);
         context.out.edge = Some((EdgeReport { addresses, egress: plan.selection.infos(&plan.rules) }, problems));
-    }
-
-    /// Follows the store, and exchanges definitions with older releases.
-    fn refresh_definitions(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) {
-        let mut has_changed = self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
-        for member in members {
-            if let Some(records) = self.members.get(&member.host)
-                && older::edge::import(&mut context.exchange(), &self.definitions, member, &records.definitions)
-            {
-                context.scheduler.mark_at(DirectorStep::Edge, context.now + EARLY_RETRY);
-            }
-        }
-        has_changed |= self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
-
-        let mirror = Some(context.gossip.mirror());
-        if has_changed || mirror != self.mirror {
-            let book = older::edge::export(&mut context.exchange(), &self.definitions);
-            let mut saved = context.host.edge_book().lock();
-            context.out.has_new_edge_definitions |= saved.all() != book.all();
-            *saved = book;
-            self.mirror = mirror;
-        }
     }
 
     /// Returns the definitions with their names, the oldest first.

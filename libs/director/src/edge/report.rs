@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{EdgeAddress, LocalEdgeRole, Problem};
-use overlay_routing::gossip::MemberView;
 use overlay_services::edge::{AnnouncerStatus, EdgePlacement};
 use overlay_wire::HostId;
 use overlay_wire::edge::EdgePurpose;
-use overlay_wire::gossip::body::FEATURE_EDGE;
 
 use super::EdgePlan;
 use super::desired::DesiredAddress;
@@ -136,16 +134,4 @@ fn conflict_problem(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
         next: "check their switch ports and VLANs; in the meantime, set that interface down on the one that is cut off"
             .to_owned(),
     }
-}
-
-/// The problem of members whose release knows no egress rules.
-pub(crate) fn ignoring_members(members: &[MemberView]) -> Option<Problem> {
-    let ignores = |member: &&MemberView| member.lacks(FEATURE_EDGE);
-    let names: Vec<&str> = members.iter().filter(ignores).map(|it| it.name.as_str()).take(MAX_PROBLEMS).collect();
-    (!names.is_empty()).then(|| Problem {
-        code: ProblemCode::EgressIgnored.into(),
-        what: format!("egress rules are not enforced on {}", names.join(", ")),
-        why: "an older release runs there, so its containers leave with their host's address".to_owned(),
-        next: "upgrade those hosts, or run the chosen containers elsewhere".to_owned(),
-    })
 }

@@ -8,10 +8,8 @@ use overlay_control::api::{ChangeSource, EdgeAddress};
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::MemberView;
 use overlay_services::Catalogue;
-use overlay_services::legacy_store::LegacyDefinition as _;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::{EdgeDefinition, EdgePurpose, MAX_ADDRESSES};
-use overlay_wire::gossip::body::FEATURE_SHARING;
 use overlay_wire::service::{PortProtocol, ServiceDefinition};
 use serde_json::Value;
 
@@ -19,6 +17,9 @@ use super::desired::common_hosts;
 use crate::address_user;
 use crate::definitions::{Proposal, ProposalReview};
 use overlay_definitions::stored::{StoredText as _, edge_key, invalid};
+
+/// The most public addresses and egress rules together. Several can share an address.
+const MAX_DEFINITIONS: usize = 4 * MAX_ADDRESSES;
 
 const UNCHANGED: &str = "nothing was changed";
 
@@ -82,7 +83,7 @@ impl EdgeReviewer<'_> {
 
             let known = EdgeDefinition::in_force(current, key, *now_ms);
             let is_same = known.as_ref() == Some(&definition);
-            if known.is_none() && count > EdgeDefinition::MAX_ENTRIES {
+            if known.is_none() && count > MAX_DEFINITIONS {
                 review.refuse(key, None, too_many());
             } else if !is_same || *source == ChangeSource::Command {
                 self.check_hosts(key, &definition, &mut review);
@@ -204,9 +205,6 @@ impl EdgeReviewer<'_> {
             (_, AddressUse::Definition { hosts, .. }) => hosts,
         };
 
-        if let Some(older) = self.members.iter().find(|member| member.lacks(FEATURE_SHARING)) {
-            return Err(format!("{} runs a release that cannot share an address", older.name));
-        }
         if user.purpose == EdgePurpose::Egress && other.purpose == EdgePurpose::Egress {
             return Err("an address has one egress rule".to_owned());
         }

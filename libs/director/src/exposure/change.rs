@@ -11,7 +11,7 @@ use overlay_routing::definitions::{DefinitionEdit, Definitions, TrialVerdict};
 use overlay_routing::policy::{PolicyTracker, read_rules, stored};
 use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionAuthor};
 use overlay_wire::device::DeviceSpec;
-use overlay_wire::policy::{PolicySet, published_text};
+use overlay_wire::policy::PolicySet;
 
 use super::cluster::{ClusterModel, ClusterVariant};
 use super::report::fingerprint;
@@ -177,7 +177,7 @@ fn policy_after(
 
     let entry = definitions.current(&stored::key());
     match entry.and_then(|entry| plain_policy(entry, &PolicyTracker::default(), context.now_ms)) {
-        Some(text) => read_rules(&published_text(&text)).ok().map(Arc::new),
+        Some(text) => read_rules(&text).ok().map(Arc::new),
         None => Some(Arc::clone(&context.host.config.policy)),
     }
 }

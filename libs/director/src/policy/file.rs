@@ -8,7 +8,7 @@ use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions}
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::definition::DefinitionKind;
 use overlay_wire::membership::PolicyDocument;
-use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, published_text, written_text};
+use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, written_text};
 
 use super::change::{PolicyChange, caught_up, policy_edit};
 use crate::ClockReading;
@@ -93,12 +93,12 @@ fn change_to(
 
     let trial_secs = proposal.trial_ms.map(|trial_ms| u32::try_from(trial_ms.div_ceil(1000)).unwrap_or(u32::MAX));
     Ok(Some(match text {
-        Some(text) => PolicyChange::Apply(published_text(&text.parse::<PolicyFile>()?.text), trial_secs),
+        Some(text) => PolicyChange::Apply(text.parse::<PolicyFile>()?.text, trial_secs),
         None => PolicyChange::Rollback(0, trial_secs),
     }))
 }
 
-/// Returns rules in the form in which a file's rules are stored. Older releases published them as they came, even empty ones.
+/// Returns rules in the form in which a file's rules are stored. A signed text may have another form, or be empty.
 fn canonical(rules: &str) -> String {
     match rules.parse::<PolicyFile>() {
         Ok(file) => file.text,

@@ -102,7 +102,7 @@ impl RouteManager {
         self.host_policy = host_policy(config, policy, &names, &served, &context.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| KubernetesNode { pods: config.node.prefixes.clone(), addresses });
         let names = names.with_devices(Arc::clone(&devices));
-        let device_table = filter_table(&devices, context, &members, policy, &names);
+        let device_table = filter_table(&devices, context, &names);
         let before = &self.snapshot.tables.policy;
         let shadow = self.shadow.compile(gossip, &context.inputs.proxies.rules, before.shadow(), services, &names);
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);

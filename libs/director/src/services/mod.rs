@@ -1,5 +1,6 @@
 //! Services: publishes those of this host, merges them with the members' into the catalogue, and builds their frontends.
 
+mod configured;
 mod export;
 mod problems;
 mod review;
@@ -20,7 +21,8 @@ use overlay_routing::gossip::{DownReason, GossipEvent, IndirectPath, MemberView,
 use overlay_services::assembly::{CatalogueAssembler, CatalogueInput, HostServices, MemberServices, SavedAssembler};
 use overlay_services::catalogue::{HostDistance, ServiceAuthor, StoredService};
 use overlay_services::{Catalogue, IndexedCatalogue};
-use overlay_wire::gossip::services::HostZone;
+use overlay_wire::gossip::HostZone;
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::service::{Instance, LocalityMode, ServiceDefinition};
@@ -33,7 +35,6 @@ use self::table::{SavedBackend, TableBuilder, TableInput};
 use crate::kubernetes::KubernetesManager;
 use crate::step_context::StepContext;
 use crate::{DirectorHost, DirectorStep, host_addresses};
-use overlay_definitions::older::services::{PlainServices, ServiceMirror, own_versions};
 use overlay_definitions::stored::ParsedDefinitions;
 
 /// Changes within this time are taken together.
@@ -45,7 +46,6 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 pub(crate) struct CatalogueManager {
     assembler: CatalogueAssembler,
     pub(crate) definitions: ParsedDefinitions<ServiceDefinition>,
-    mirror: ServiceMirror,
     pub(crate) watched: IndexedCatalogue,
     /// The ports at which programs of the host itself serve instances.
     pub(crate) served: BTreeSet<SocketAddr>,
@@ -76,7 +76,7 @@ impl CatalogueManager {
     pub(crate) fn handle_event(&self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), DirectorStep::Catalogue);
+            context.scheduler.mark_if(has_changed, DirectorStep::Catalogue);
         }
         if affects_catalogue(event) || matches!(event, GossipEvent::PathChanged { .. }) {
             context.scheduler.mark_at(DirectorStep::Catalogue, context.now + DEBOUNCE);
@@ -106,14 +106,16 @@ impl CatalogueManager {
         kubernetes.update_down_members(context, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
 
-        let own_versions = self.refresh_definitions(context, &members);
+        let configured = configured::import(context);
+        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
+        context.gossip.publish_zone(&own_zone(config), now);
+
         let input = CatalogueInput {
-            own: own_services(context, own_versions),
+            own: own_services(context, configured),
             members: member_services(context, &members),
             ranges: &ranges,
             previous: &self.watched.catalogue,
             stored: self.stored_services(context),
-            unix_ms: context.unix_ms,
         };
         let mut catalogue = self.assembler.handle_input(input, now);
         if prefers_near(&catalogue) {
@@ -159,24 +161,6 @@ impl CatalogueManager {
         for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + DEBOUNCE)) {
             context.scheduler.mark_at(DirectorStep::Catalogue, deadline);
         }
-    }
-
-    /// Follows the store, and exchanges definitions with older releases. Returns the versions that this host has beside the store.
-    fn refresh_definitions(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> PlainServices {
-        // The state file counts only while this host has the permission.
-        let may_define = context.gossip.may_define_services(context.gossip.host_id());
-        let (definitions, copies) = if may_define { context.host.definitions() } else { Default::default() };
-        let saved = PlainServices { definitions, copies };
-
-        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
-        self.mirror.import(&mut context.exchange(), &self.definitions, &saved, members);
-
-        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
-
-        let place = own_zone(&context.host_info.config);
-        let file = self.mirror.export(&mut context.exchange(), &self.definitions, &saved, place);
-        context.out.service_definitions = file.map(|file| (file.definitions, file.copies));
-        own_versions(&context.exchange(), &saved)
     }
 
     fn stored_services(&self, context: &StepContext<'_>) -> BTreeMap<String, StoredService> {
@@ -255,9 +239,8 @@ fn own_instances(context: &StepContext<'_>) -> Vec<Instance> {
         .collect()
 }
 
-fn own_services(context: &StepContext<'_>, versions: PlainServices) -> HostServices {
+fn own_services(context: &StepContext<'_>, definitions: BTreeMap<String, TimedDefinition>) -> HostServices {
     let id = context.gossip.host_id();
-    let PlainServices { definitions, copies } = versions;
     HostServices {
         name: context.host_info.config.node.name.as_str().into(),
         id: id.to_string().into(),
@@ -265,8 +248,6 @@ fn own_services(context: &StepContext<'_>, versions: PlainServices) -> HostServi
         place: own_zone(&context.host_info.config),
         instances: own_instances(context),
         definitions,
-        copies,
-        may_define: context.gossip.may_define_services(id),
     }
 }
 
@@ -275,17 +256,13 @@ fn member_services(context: &mut StepContext<'_>, members: &[MemberView]) -> Vec
     let one = |member: &MemberView| {
         let heard = heard.get(&member.host).cloned().unwrap_or_default();
         let record = member.host_record.as_ref();
-        // The records of newer members only repeat the store.
-        let is_older = context.gossip.is_older_author(member.host);
         let host = HostServices {
             name: member.name.as_str().into(),
             id: member.host.to_string().into(),
             addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
             place: heard.place.clone(),
             instances: heard.instances.clone(),
-            definitions: if is_older { heard.definitions.clone() } else { BTreeMap::new() },
-            copies: heard.copies.clone(),
-            may_define: context.gossip.may_define_services(member.host),
+            definitions: BTreeMap::new(),
         };
         let peer = context.host.peers().member(member.host);
         let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataPathState::Down);
@@ -307,7 +284,7 @@ fn affects_catalogue(event: &GossipEvent) -> bool {
             matches!(
                 key.kind,
                 RecordKind::SERVICES
-                    | RecordKind::DEFINITIONS
+                    | RecordKind::ZONE
                     | RecordKind::MORE_TAGS
                     | RecordKind::HOST
                     | RecordKind::CERTIFICATE

@@ -85,10 +85,11 @@ fn ports_left_out(catalogue: &Catalogue) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeMap;
 
     use overlay_services::catalogue::{HostPresence, HostPublication};
-    use overlay_wire::gossip::services::{HostZone, TimedDefinition};
+    use overlay_wire::gossip::HostZone;
+    use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::Registration;
 
     use super::*;
@@ -118,7 +119,6 @@ mod tests {
             place: HostZone::default(),
             instances: Vec::new(),
             definitions: BTreeMap::from([("web".to_owned(), TimedDefinition { at_ms: 1, definition })]),
-            copies: BTreeSet::new(),
         };
         assert!(codes(&Catalogue::new(&[voice], &[], &nothing), false, Some("db")).is_empty());
     }

@@ -264,7 +264,6 @@ mod tests {
                 place: Default::default(),
                 instances: vec![registration.instance(|_| Health::Passing)],
                 definitions: BTreeMap::new(),
-                copies: Default::default(),
             }
         };
         let voices: Vec<HostPublication> = presence.into_iter().map(voice).collect();

@@ -6,25 +6,22 @@ use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::definition::{key_named, refusal};
 use overlay_definitions::http::HttpDefinition;
-use overlay_definitions::older::{self, meaning};
-use overlay_definitions::proposal::older_hosts;
+use overlay_definitions::imported;
 use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::{ProxyDefinition, ValidationError};
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::edge::PublicAddresses;
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
 use super::definitions::SiteOutline;
-use super::proxies::lacks_visitor_lists;
 use super::{KINDS, SiteContext, exposure, weak_hashes};
 use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
-/// The most definitions. Older hosts have room for no more.
+/// The most definitions.
 const MAX_DEFINITIONS: usize = 16_384;
-/// The most bytes of all definitions together, which must fit one document for those hosts.
+/// The most bytes of all definitions together.
 const MAX_BYTES: usize = 4 << 20;
 /// The memory that an entry takes beside its name and text.
 const ENTRY_BYTES: usize = 64;
@@ -54,7 +51,6 @@ pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
     if review.faults.is_empty() {
         exposure::check_closed_rules(proposal, &mut review);
     }
-    older_hosts::check(proposal, &here.view.members, &mut review);
     if review.edits.is_empty() {
         review.notes.clear();
         return review;
@@ -139,15 +135,12 @@ impl<'a> SiteReviewer<'a> {
         let definition = HttpDefinition::parse(key, text)?;
         let before = self.current_text(key).and_then(|text| HttpDefinition::parse(key, text).ok());
         self.check_sets(&definition, before.as_ref())?;
-        if lists_visitors(&definition) && !before.as_ref().is_some_and(lists_visitors) {
-            self.check_proxies_know_lists()?;
-        }
         self.check_hosts(key, &definition, before.as_ref());
 
         // The keys are stored as they were written, with those that the cluster supplies.
         let mut table = site::table(text)?;
         let Proposal { current, now_ms, .. } = self.proposal;
-        let inherited = meaning::inherit(current, key, &mut table, *now_ms);
+        let inherited = imported::inherit(current, key, &mut table, *now_ms);
         if matches!(kind, DefinitionKind::SITE | DefinitionKind::SETTINGS)
             && !table.contains_key("hosts")
             && let Some(hosts) = self.implied_hosts(key, text)?
@@ -160,22 +153,6 @@ impl<'a> SiteReviewer<'a> {
             self.review.notes.extend(inherited);
         }
         Ok(text)
-    }
-
-    /// An older proxy closes only the path whose label names a set that it cannot read, and would serve the name's other paths.
-    fn check_proxies_know_lists(&self) -> Result<(), ValidationError> {
-        let proxies = self.proposal.outcome(DefinitionKind::PROXY).into_values().flat_map(ProxyDefinition::parse);
-        let hosts: BTreeSet<String> = proxies.flat_map(|proxy| proxy.hosts).collect();
-        let older =
-            self.here.view.members.iter().filter(|member| lacks_visitor_lists(member) && hosts.contains(&member.name));
-        let older = first_names(older.map(|member| &member.name));
-        if older.is_empty() {
-            return Ok(());
-        }
-        Err(ValidationError::new(
-            "visitors",
-            format!("the proxy on {older} cannot enforce it in a set; upgrade that host first"),
-        ))
     }
 
     /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.
@@ -262,9 +239,6 @@ impl<'a> SiteReviewer<'a> {
         match self.here.view.members.iter().find(|member| member.name == host) {
             None if host == self.here.config.node.name || host == ALL_HOSTS && kind != DefinitionKind::PROXY => None,
             None => Some(format!("no member is called {host}; `overlayctl peer list` shows them")),
-            Some(member) if kind == DefinitionKind::PROXY && member.lacks(FEATURE_DOCUMENTS) => {
-                Some(format!("{host} runs a release without the proxy; upgrade it first"))
-            }
             Some(_) => None,
         }
     }
@@ -284,12 +258,7 @@ impl<'a> SiteReviewer<'a> {
         all.extend(written);
         all.retain(|_, content| takes_space(content));
 
-        let has_older = self.here.view.members.iter().any(older::lacks_store);
-        let text_bytes = |key: &DefinitionId, content: &Content| {
-            if has_older { older::sites::published_bytes(key, content) } else { content.bytes() }
-        };
-        let bytes: usize =
-            all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + text_bytes(key, content)).sum();
+        let bytes: usize = all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + content.bytes()).sum();
         let why = if bytes > MAX_BYTES {
             format!("all definitions would take {bytes} bytes, and a cluster can store at most {MAX_BYTES}")
         } else if all.len() > MAX_DEFINITIONS.max(count_before) {
@@ -341,9 +310,4 @@ impl<'a> SiteReviewer<'a> {
 
 fn written(edits: &[DefinitionEdit]) -> BTreeMap<&DefinitionId, &Content> {
     edits.iter().filter_map(|edit| Some((edit.key(), edit.content()?))).collect()
-}
-
-/// Whether a definition is a set of settings with a list of visitors.
-fn lists_visitors(definition: &HttpDefinition) -> bool {
-    matches!(definition, HttpDefinition::Settings(set) if !set.settings.visitors.is_empty())
 }

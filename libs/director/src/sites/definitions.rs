@@ -10,7 +10,7 @@ use overlay_control::api::RuleOrigin;
 use overlay_definitions::definition::key_named;
 use overlay_definitions::http::ParsedSite;
 use overlay_definitions::http_entries;
-use overlay_definitions::older::meaning;
+use overlay_definitions::imported;
 use overlay_routes::compose::{
     BaseDefinition, ClosedReason, ComposedSite, INHERIT_KEY, SettingSet, SettingSets, SiteRecipe, compose,
 };
@@ -217,7 +217,7 @@ impl SiteDefinitions {
                 self.trials.insert(name.clone(), end_ms);
             }
 
-            let Some(text) = meaning::text_at(store, entry, now_ms) else { continue };
+            let Some(text) = imported::text_at(store, entry, now_ms) else { continue };
             let text = &*text;
             let is_same = |known: &SiteOutline| known.text == text;
             let read = match (*kind, key_named(*kind, name)) {

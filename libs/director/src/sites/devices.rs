@@ -181,10 +181,7 @@ impl DeviceRefusal {
 /// Whether a refusal only says that nothing has allowed the call.
 fn is_overridden_by_list(refusal: FilterDecision) -> bool {
     let DecidedBy::Default(reason) = refusal.by else { return false };
-    !matches!(
-        reason,
-        DefaultReason::DeviceExpired | DefaultReason::DeviceUnreserved | DefaultReason::DeviceUnknownThere
-    )
+    !matches!(reason, DefaultReason::DeviceExpired | DefaultReason::DeviceUnreserved)
 }
 
 /// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.

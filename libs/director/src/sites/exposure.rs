@@ -48,7 +48,7 @@ pub(super) fn problems(
         let [http, https] = here.proxy.ports;
         problems.push(if here.proxy.ports == proxy.definition.ports {
             problem(
-                "it does not listen on all addresses of this host, or is older than overlayd".to_owned(),
+                "it does not listen on all addresses of this host".to_owned(),
                 "let it listen at [::], and restart it".to_owned(),
             )
         } else {
@@ -85,8 +85,8 @@ fn overly_wide_trusted_ranges(proxy: &ProxyDefinition, here: &SiteContext<'_>) -
     keys.into_iter().filter_map(warning).collect()
 }
 
-/// Names the hosts that newly need credentials for the DNS challenge, and those whose release does not have it.
-fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
+/// Names the hosts that newly need credentials for the DNS challenge.
+fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition) -> Vec<String> {
     let hosts_by_dns = |proxy: &ProxyDefinition| match &proxy.acme {
         Some(acme) if acme.challenge == AcmeChallenge::Dns => proxy.hosts.iter().cloned().collect(),
         _ => BTreeSet::new(),
@@ -100,15 +100,6 @@ fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, her
         notes.push(format!("the DNS provider's credentials belong in /etc/overlay-proxy/acme.env on {added}"));
     }
 
-    let older = here.view.members.iter().filter(|member| overlay_definitions::older::lacks_store(member));
-    let older: Vec<&String> = older.map(|member| &member.name).filter(|name| hosts.contains(*name)).collect();
-    if !older.is_empty() {
-        notes.push(format!(
-            "warning: the release on {} has no DNS challenge, so it serves no wildcard and orders each name by HTTP, \
-             which fails unless the authority can reach it; upgrade it",
-            first_names(older)
-        ));
-    }
     notes
 }
 
@@ -157,7 +148,7 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
                     .into_iter()
                     .map(|why| format!("warning: {why}; {LIST_BALANCERS_ADVICE}")),
             );
-            notes.extend(dns_challenge_notes(old.as_ref(), &new, here));
+            notes.extend(dns_challenge_notes(old.as_ref(), &new));
             notes.extend(privacy::local_domain_note(old.as_ref(), &new));
             let added = new.settings.iter().filter(|set| old.as_ref().is_some_and(|old| !old.settings.contains(set)));
             let added = first_names(added.filter(|_| on_trial.contains(key)));

@@ -7,13 +7,12 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::ClosedReason;
 use overlay_routes::values::RuleTarget;
-use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
+use overlay_wire::service::claim::{FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
 use super::SiteContext;
 use super::claims::ClaimedName;
 use super::definitions::{ProtectionLevel, SiteOutline};
 use super::pools::SitePool;
-use super::proxies::PlannedProxy;
 
 /// A problem for the site's proxies and some other hosts.
 pub(super) struct SiteFinding {
@@ -49,56 +48,6 @@ pub(super) fn closed_rule_findings(name: &str, outline: &SiteOutline, claim: Opt
         )
     };
     outline.closed_rules.iter().map(finding).collect()
-}
-
-/// Names the hosts of proxies that do not see a claim, because it has more than names.
-pub(super) fn older_proxies(
-    name: &str,
-    claim: &ClaimedName,
-    serving: &[&PlannedProxy],
-    here: &SiteContext<'_>,
-) -> Option<SiteFinding> {
-    if claim.paths.iter().all(|claimed| claimed.path.is_empty() && claimed.options == ClaimOptions::default()) {
-        return None;
-    }
-
-    let hosts = serving.iter().flat_map(|proxy| &proxy.hosts);
-    let older = first_names(hosts.filter(|host| host.is_older(here)).map(|host| &host.name));
-    if older.is_empty() {
-        return None;
-    }
-
-    let problem = Problem {
-        code: ProblemCode::SiteUnserved.into(),
-        what: format!("the proxy on {older} does not serve {name} as its labels ask"),
-        why: "releases before 0.4.0 see only the containers that claim nothing but a name".to_owned(),
-        next: format!("upgrade {older}, or run the proxy on other hosts"),
-    };
-    Some(SiteFinding::of_claim(Some(claim), problem))
-}
-
-/// Names the hosts of proxies that cannot read a site's list.
-pub(super) fn proxies_without_lists(
-    name: &str,
-    outline: &SiteOutline,
-    claim: Option<&ClaimedName>,
-    serving: &[&PlannedProxy],
-) -> Option<SiteFinding> {
-    let hosts = serving.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.is_before_0_6);
-    let older = first_names(hosts.map(|host| &host.name));
-    if older.is_empty() || outline.settings.visitors.is_empty() {
-        return None;
-    }
-
-    let problem = Problem {
-        code: ProblemCode::SiteUnserved.into(),
-        what: format!("the proxy on {older} does not serve {name} as its list asks"),
-        why: "releases before 0.6.0 refuse the paths that have `visitors`, but may serve those of other labels, \
-              or leave a label's name to a wildcard site"
-            .to_owned(),
-        next: format!("upgrade {older}, or run the proxy on other hosts"),
-    };
-    Some(SiteFinding::of_claim(claim, problem))
 }
 
 /// Looks for instances that another proxy would guard, and this site does not.

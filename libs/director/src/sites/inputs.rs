@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::api::ProxyState;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::definitions::Definitions;
-use overlay_routing::gossip::{Gossip, MirrorScope};
+use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
@@ -45,9 +45,6 @@ pub struct SiteInputs {
 pub struct GossipInputs {
     pub(crate) definitions: Definitions,
     pub(crate) is_receiving_definitions: bool,
-    pub(crate) mirror: MirrorScope,
-    /// The members whose documents have definitions to import.
-    pub(crate) older_authors: BTreeSet<HostId>,
     /// The members whose instances are in a document that is still arriving.
     pub(crate) sending_instances: BTreeSet<HostId>,
     pub(crate) documents: Vec<(HostId, EntryParts)>,
@@ -102,8 +99,6 @@ impl GossipInputs {
         Self {
             definitions: gossip.definitions().clone(),
             is_receiving_definitions: gossip.is_receiving_definitions(),
-            mirror: gossip.mirror(),
-            older_authors: hosts.clone().filter(|host| gossip.is_older_author(*host)).collect(),
             sending_instances: downloads.iter().map(|document| document.owner).collect(),
             documents: unread.iter().map(|member| (*member, gossip.table_of::<SitesTable>(*member))).collect(),
             definers: hosts.filter(|host| gossip.may_define_services(*host)).collect(),
@@ -119,8 +114,6 @@ impl GossipInputs {
         Self {
             definitions: definitions.clone(),
             is_receiving_definitions: false,
-            mirror: MirrorScope::Nothing,
-            older_authors: BTreeSet::new(),
             sending_instances: BTreeSet::new(),
             documents: Vec::new(),
             definers: [own].into(),

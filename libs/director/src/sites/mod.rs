@@ -42,8 +42,7 @@ use std::net::IpAddr;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
-pub use overlay_definitions::older::requests::{active_definitions, change_set};
-pub use overlay_definitions::older::sites::{LegacySiteStore, add_placeholders};
+pub use overlay_definitions::http::active_definitions;
 pub use overlay_routes::backend_url::url_passes;
 use overlay_routing::definitions::Definitions;
 use overlay_services::Catalogue;
@@ -59,7 +58,7 @@ pub(crate) use self::lookups::LookupSchedule;
 pub use self::lookups::ResolvedAddresses;
 pub use self::name_owners::NameOwners;
 pub use self::plan::SitesPlan;
-pub use self::planner::{PlannedSites, SavedSites, SiteCheckpoint, SitePlanner};
+pub use self::planner::{PlannedSites, SiteCheckpoint, SitePlanner};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
 pub use self::urls::loopback_refusal;

@@ -94,10 +94,7 @@ impl NameOwners {
         for (name, services) in valid {
             let known = self.0.get(name);
             let witnessed = known.filter(|owner| owner.is_witnessed).map(|owner| &owner.service);
-            // A host of 0.3.0 sees only plain claims, so it may not know the real owner.
-            let are_plain = services.values().flatten().all(|claimant| claimant.claim.is_plain());
-            let witnesses = hosts().filter(|host| are_plain || !host.is_older(here));
-            let mut said = witnesses.filter_map(|host| match host.id == Some(here.own) {
+            let mut said = hosts().filter_map(|host| match host.id == Some(here.own) {
                 true => witnessed,
                 false => host.presence.holders.get(name).filter(|service| services.contains_key(service.as_str())),
             });

@@ -78,7 +78,7 @@ impl<'a> NameClaims<'a> {
             paths.push(claimed);
         }
 
-        // The state file of 0.3.0 has no paths.
+        // An owner without recorded paths has the whole name.
         if paths.is_empty() {
             let (service, speaks_http2) = (owner.service.clone(), owner.speaks_http2);
             paths.push(ClaimedPath { service, speaks_http2, ..ClaimedPath::default() });

@@ -127,8 +127,6 @@ impl SitesPlan {
             };
             let serving: Vec<&PlannedProxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
             let mut found = findings::closed_rule_findings(name, outline, claim);
-            found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
-            found.extend(findings::proxies_without_lists(name, outline, claim, &serving));
             let targets = outline.services(here);
             for target in &targets {
                 let key = pool_key(target, &scope.describe());

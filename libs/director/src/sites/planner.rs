@@ -6,10 +6,8 @@ use std::collections::BTreeMap;
 
 use overlay_control::ApiError;
 use overlay_control::api::ProxyState;
-use overlay_routing::definitions::ImportedVersion;
 use overlay_wire::HostId;
-use overlay_wire::definition::VersionAuthor;
-use overlay_wire::gossip::sites::{self, EntryParts};
+use overlay_wire::gossip::sites::{self, EntryParts, SitesEntries};
 use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
@@ -27,7 +25,6 @@ use super::{SiteContext, claims, devices, exposure, listeners, privacy, visitors
 use crate::ProxyRequirements;
 use crate::definitions::{Proposal, ProposalReview};
 use crate::former_instances::FormerInstances;
-use overlay_definitions::older::sites::{self as older, OlderEntry, SiteImporter};
 
 /// How often a host looks whether the download that delays its first tables has ended.
 const DOWNLOAD_POLL_MS: u64 = 1000;
@@ -40,7 +37,6 @@ pub struct SitePlanner {
     guards: KeptGuards,
     definitions: SiteDefinitions,
     presences: ProxyPresences,
-    importer: SiteImporter,
     former: FormerInstances,
     backend_access: BackendAccess,
     recovery: RecoveryPhase,
@@ -48,17 +44,7 @@ pub struct SitePlanner {
     is_unsaved: bool,
 }
 
-/// The state file of sites.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct SavedSites {
-    /// A copy of the definitions, for going back to 0.3.0.
-    definitions: Vec<OlderEntry>,
-    /// The results of the last plan.
-    #[serde(default, rename = "beside")]
-    pub checkpoint: SiteCheckpoint,
-}
-
-/// The results that a restarted daemon relies on until it has heard from the members and from its proxy.
+/// The state file of sites: the results that a restarted daemon relies on until it has heard from the members and from its proxy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteCheckpoint {
@@ -81,17 +67,8 @@ pub struct PlannedSites {
     pub(crate) plan: SitesPlan,
     /// Whether the host knew enough. Otherwise neither the packet path nor the proxy may act on the plan.
     pub(crate) is_complete: bool,
-    /// The versions from older members that the store lacks.
-    pub(crate) imports: Vec<ImportedVersion>,
     /// Whether the state file is outdated.
     pub(crate) must_save: bool,
-}
-
-impl SavedSites {
-    /// Takes the file's definitions, which an older release may have changed. `own` is this host.
-    pub fn take_imports(&mut self, own: &VersionAuthor) -> Vec<ImportedVersion> {
-        self.definitions.drain(..).filter_map(|entry| entry.into_import(own)).collect()
-    }
 }
 
 impl SitePlanner {
@@ -112,7 +89,6 @@ impl SitePlanner {
     pub fn handle_parts(&mut self, host: HostId, parts: &EntryParts) {
         let mut document = sites::parse(parts);
         self.presences.handle_document(host, &mut document);
-        self.importer.handle_entries(host, document);
     }
 
     /// Works out everything that follows from the definitions.
@@ -123,14 +99,6 @@ impl SitePlanner {
         here.has_heard_members &= is_complete;
 
         self.read(gossip_inputs, &here);
-        let name_of = |host| here.view.member(host).map_or_else(|| host.to_string(), |member| member.name.clone());
-        let imports = self.importer.poll_imports(
-            &gossip_inputs.definitions,
-            &gossip_inputs.older_authors,
-            here.revoked,
-            name_of,
-            now_ms,
-        );
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         self.adopt_guards(&proxies, gossip_inputs, &here);
@@ -153,7 +121,7 @@ impl SitePlanner {
         plan.warnings.extend(privacy::warnings(&self.definitions, &proxies, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();
-        plan.published = self.document(&proxies, &plan.urls.lookups, gossip_inputs, &here);
+        plan.published = self.document(&proxies, &plan.urls.lookups, &here);
         plan.due_ms = self.due_ms(inputs, now_ms);
 
         if is_complete {
@@ -163,7 +131,7 @@ impl SitePlanner {
                 self.is_unsaved = true;
             }
         }
-        PlannedSites { plan, is_complete, imports, must_save: self.is_unsaved }
+        PlannedSites { plan, is_complete, must_save: self.is_unsaved }
     }
 
     /// Returns a planner that makes the same plans, for trying changes out.
@@ -199,18 +167,12 @@ impl SitePlanner {
         self.guards.forget(name, store)
     }
 
-    /// Hands the contents of the file to `persist`. `own` is this host.
+    /// Hands the contents of the file to `persist`.
     ///
     /// # Errors
     /// When `persist` fails. The next plan then asks for another attempt.
-    pub fn save(
-        &mut self,
-        own: HostId,
-        now_ms: u64,
-        persist: impl FnOnce(&SavedSites) -> Result<(), ApiError>,
-    ) -> Result<(), ApiError> {
-        let definitions = older::copies(&self.definitions.source, own, now_ms);
-        persist(&SavedSites { definitions, checkpoint: self.checkpoint.clone() })?;
+    pub fn save(&mut self, persist: impl FnOnce(&SiteCheckpoint) -> Result<(), ApiError>) -> Result<(), ApiError> {
+        persist(&self.checkpoint)?;
 
         self.is_unsaved = false;
         Ok(())
@@ -222,7 +184,6 @@ impl SitePlanner {
         }
         self.presences.forget_revoked(here);
 
-        self.is_unsaved |= !super::has_same_sites(&gossip_inputs.definitions, &self.definitions.source);
         self.definitions.read(&gossip_inputs.definitions, here.now_ms);
     }
 
@@ -238,14 +199,8 @@ impl SitePlanner {
         }
     }
 
-    fn document(
-        &self,
-        proxies: &[PlannedProxy],
-        lookups: &NameLookups,
-        gossip_inputs: &GossipInputs,
-        here: &SiteContext<'_>,
-    ) -> EntryParts {
-        let mut document = older::mirrored(&gossip_inputs.definitions, gossip_inputs.mirror, here.own, here.now_ms);
+    fn document(&self, proxies: &[PlannedProxy], lookups: &NameLookups, here: &SiteContext<'_>) -> EntryParts {
+        let mut document = SitesEntries::new();
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let guards = self.guards.to_publish();
@@ -259,7 +214,7 @@ impl SitePlanner {
     }
 
     fn due_ms(&self, inputs: &SiteInputs, now_ms: u64) -> Option<u64> {
-        let mut due = vec![self.backend_access.due_ms(), self.importer.due_ms(now_ms)];
+        let mut due = vec![self.backend_access.due_ms()];
 
         // Names expire only once the members have been heard.
         if inputs.has_heard_members {
@@ -301,7 +256,6 @@ impl SitePlanner {
 
     fn remember(&mut self, checkpoint: SiteCheckpoint) {
         self.presences.remembered.clone_from(&checkpoint.presences);
-        self.presences.remembered_addresses.clone_from(&checkpoint.facts.addresses);
         self.checkpoint = checkpoint;
     }
 }

@@ -10,7 +10,6 @@ use overlay_control::api::ProxyState;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::services::TimedVersion;
 use overlay_wire::gossip::sites::{EntryVersion, SitesEntries, SitesEntryKind};
 use serde::{Deserialize, Serialize};
@@ -72,14 +71,12 @@ pub(super) struct ProxyPresences {
     published: BTreeMap<HostId, (String, OnceLock<Option<ProxyPresence>>)>,
     /// The presences in the last plan that was applied.
     pub(super) remembered: BTreeMap<HostId, ProxyPresence>,
-    /// The addresses of all proxies in that plan. The state file of 0.3.0 has only these.
-    pub(super) remembered_addresses: Vec<IpAddr>,
 }
 
 impl ProxyPresences {
     /// Takes the presence out of a member's document.
     pub(super) fn handle_document(&mut self, host: HostId, document: &mut SitesEntries) {
-        // An empty document says nothing: it has not arrived yet, or an older release has withdrawn it at a restart.
+        // An empty document says nothing: it may not have arrived yet.
         if document.is_empty() {
             self.published.remove(&host);
             return;
@@ -102,7 +99,7 @@ impl ProxyPresences {
 
     /// Returns the newest presence of a member.
     pub(super) fn of(&self, member: &MemberView, here: &SiteContext<'_>) -> ProxyPresence {
-        if member.lacks(FEATURE_DOCUMENTS) || here.revoked.contains(&member.host) {
+        if here.revoked.contains(&member.host) {
             return ProxyPresence::default();
         }
 
@@ -112,7 +109,7 @@ impl ProxyPresences {
                 parsed.get_or_init(|| serde_json::from_str(text).ok()).clone().unwrap_or_default()
             }
             (None, Some(remembered)) => remembered.clone(),
-            (None, None) => ProxyPresence { addresses: self.remembered_addresses.clone(), ..ProxyPresence::default() },
+            (None, None) => ProxyPresence::default(),
         };
 
         // Rules are made for these addresses, so a host can name only its own. Its routes may not have arrived yet.

@@ -18,7 +18,7 @@ use super::SiteContext;
 use super::definitions::{SiteDefinitions, SiteOutline};
 use super::effective::DefinitionTexts;
 use super::plan::SitesPlan;
-use super::proxies::{PlannedProxy, lacks_visitor_lists};
+use super::proxies::PlannedProxy;
 use crate::definitions::Proposal;
 
 /// The label of a proxy's endpoint.
@@ -35,10 +35,10 @@ pub(super) fn warnings(
         if hosts.iter().any(|host| host.has_old_local_authority()) {
             warnings.push(Problem {
                 code: ProblemCode::OldAuthority.into(),
-                what: format!("the local authority of the proxy {name} uses the 0.5.0 format"),
+                what: format!("the local authority of the proxy {name} signs with the key of its root"),
                 why: "Java and Android ignore its name constraints, so its key could vouch for any name there"
                     .to_owned(),
-                next: "replace it as docs/reference/proxy.md says, once all hosts of the proxy run 0.6.0".to_owned(),
+                next: "replace it as docs/reference/proxy.md says".to_owned(),
             });
         }
     }
@@ -87,14 +87,6 @@ pub(super) fn site_notes(name: &str, site: &Site, here: &SiteContext<'_>) -> Vec
         ));
     }
 
-    let older =
-        first_names(here.view.members.iter().filter(|member| lacks_visitor_lists(member)).map(|member| &member.name));
-    if !settings.visitors.is_empty() && !older.is_empty() {
-        notes.push(format!(
-            "warning: the release on {older} does not know `visitors`, so a proxy there refuses all requests for {name}, \
-             and devices there get its outside address; upgrade it"
-        ));
-    }
     let devices = &here.view.devices.by_name;
     let unknown = first_names(
         settings

@@ -9,7 +9,6 @@ use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, Pr
 use overlay_routes::ProxyDefinition;
 use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::site::{CertificateSource, SiteSettings};
-use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 
 use super::SiteContext;
@@ -33,7 +32,6 @@ pub(super) struct PlannedProxyHost {
     pub(super) id: Option<HostId>,
     pub(super) run: ProxyRunState,
     pub(super) presence: ProxyPresence,
-    pub(super) is_before_0_6: bool,
 }
 
 /// All proxies. A host that two of them name runs the first.
@@ -68,8 +66,7 @@ pub(super) fn assemble(
             (true, false) => ProxyRunState::Stopped,
             (true, true) => ProxyRunState::Running,
         };
-        let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_visitor_lists);
-        PlannedProxyHost { name: name.clone(), id, run, presence, is_before_0_6 }
+        PlannedProxyHost { name: name.clone(), id, run, presence }
     };
     let mut taken = BTreeSet::new();
     let proxies = definitions.proxies.iter().map(|(name, parsed)| {
@@ -90,9 +87,9 @@ impl PlannedProxy {
 
     pub(super) fn info(&self) -> ProxyInfo {
         let authorities: BTreeSet<&str> = self.hosts.iter().filter_map(|host| host.roots().next()).collect();
-        // In the form of 0.5.0, each host signs its own, and any of them vouches for the sites of all.
+        // In the one-level form, each host signs its own, and any of them vouches for the sites of all.
         let with_local = self.hosts.iter().filter(|host| host.roots().count() > 1);
-        let newest = with_local.min_by_key(|host| (host.is_before_0_6, Reverse(host.roots().count())));
+        let newest = with_local.min_by_key(|host| Reverse(host.roots().count()));
         let local_authority = newest.map(|host| host.roots().skip(1).collect());
         let sole_owners = self.hosts.iter().filter(|host| self.is_sole_owner(host));
 
@@ -120,7 +117,7 @@ impl PlannedProxy {
         let mut owners = BTreeSet::new();
         for host in &self.hosts {
             owners.extend(host.presence.state.key_holders.iter().take(ProxyState::MAX_KEY_HOLDERS).copied());
-            // Older proxies report no holders.
+            // Saved keys may name no holders.
             owners.extend(host.id.filter(|_| host.shareable_certificates().next().is_some()));
         }
         owners.into_iter().collect()
@@ -139,11 +136,6 @@ impl PlannedProxy {
 }
 
 impl PlannedProxyHost {
-    /// Whether it runs a release without the store of definitions.
-    pub(super) fn is_older(&self, here: &SiteContext<'_>) -> bool {
-        self.id.and_then(|id| here.view.member(id)).is_some_and(overlay_definitions::older::lacks_store)
-    }
-
     /// The roots that clients install, in PEM. That of the inner authority comes first.
     fn roots(&self) -> impl Iterator<Item = &str> {
         self.presence.state.authority.iter().flat_map(|pem| pem.split_inclusive("-----END CERTIFICATE-----\n"))
@@ -153,7 +145,7 @@ impl PlannedProxyHost {
         self.shareable_certificates().filter(|state| state.source == CertificateSource::Inner.name())
     }
 
-    /// Whether it signs local names with the key of a root, as 0.5.0 does.
+    /// Whether it signs local names with the key of a root, which is the one-level form.
     pub(super) fn has_old_local_authority(&self) -> bool {
         self.roots().count() > 1 && !self.authorities().any(|state| state.name.starts_with(LOCAL_AUTHORITY))
     }
@@ -188,12 +180,7 @@ impl PlannedProxyHost {
             key: state.key.clone(),
             certificates: self.shareable_certificates().cloned().collect(),
             has_dns_provider: state.has_dns_provider,
-            needs_old_authority: self.is_before_0_6 || self.has_old_local_authority(),
+            needs_old_authority: self.has_old_local_authority(),
         }
     }
-}
-
-/// Whether a member runs a release without lists. Those came with the same release as that line of the policy.
-pub(super) fn lacks_visitor_lists(member: &MemberView) -> bool {
-    member.lacks(overlay_wire::gossip::body::FEATURE_CLOSED_PORTS)
 }

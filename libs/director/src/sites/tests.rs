@@ -4,7 +4,6 @@ mod changes;
 mod guards;
 mod kept_guards;
 mod labels;
-mod older_releases;
 mod restarts;
 mod urls;
 
@@ -12,9 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_control::ApiError;
+use overlay_control::api::{BaseVersion, DefinitionChange};
 use overlay_control::api::{ChangeSet, SiteDefinition};
+use overlay_definitions::http::key_of;
 use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
-use overlay_routing::gossip::MirrorScope;
 use overlay_services::catalogue::{CAUSE_CHECK, HostPresence, HostPublication};
 use overlay_wire::definition::VersionAuthor;
 use overlay_wire::gossip::services::TimedDefinition;
@@ -28,8 +28,8 @@ use super::*;
 use crate::definitions::{Proposal, ProposalReview};
 
 const OWN: HostId = HostId([1; 16]);
-/// A host that may define sites, and runs an older release.
-const OLDER: HostId = HostId([2; 16]);
+/// Another host that may define sites.
+const OTHER: HostId = HostId([2; 16]);
 const CONFIG: &str =
     "[node]\nname = 'h1'\nprefixes = ['10.42.1.0/24']\n[overlay]\ncluster = 'c'\npool = ['10.42.0.0/16']";
 
@@ -112,7 +112,6 @@ impl Cluster {
                 place: Default::default(),
                 instances: Vec::new(),
                 definitions: self.services.clone(),
-                copies: BTreeSet::new(),
             };
             reports.entry(host).or_insert_with(report).instances.push(instance);
         }
@@ -134,11 +133,7 @@ impl Cluster {
     }
 
     fn gossip_inputs(&self) -> GossipInputs {
-        GossipInputs {
-            definers: [OWN, OLDER].into(),
-            older_authors: [OLDER].into(),
-            ..GossipInputs::alone(OWN, &self.store)
-        }
+        GossipInputs { definers: [OWN, OTHER].into(), ..GossipInputs::alone(OWN, &self.store) }
     }
 
     fn review(&self, request: ChangeSet) -> ProposalReview {
@@ -154,7 +149,7 @@ impl Cluster {
         trial_ms: Option<u64>,
     ) -> Result<(), ApiError> {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
-        let review = self.review(change_set(vec![change], trial_ms)?);
+        let review = self.review(change_set(vec![change], trial_ms));
         commit(&mut self.store, review, self.now_ms)
     }
 
@@ -184,18 +179,17 @@ impl Cluster {
         self.plan();
 
         let mut file = serde_json::Value::Null;
-        let persist = |saved: &SavedSites| {
+        let persist = |saved: &SiteCheckpoint| {
             file = serde_json::to_value(saved).unwrap();
             Ok(())
         };
-        self.planner.save(OWN, self.now_ms, persist).unwrap();
+        self.planner.save(persist).unwrap();
         file
     }
 
     fn restart(&mut self) {
-        let mut saved: SavedSites = serde_json::from_value(self.save()).unwrap();
-        self.store.import(saved.take_imports(&author()), self.now_ms);
-        self.planner = SitePlanner::load(saved.checkpoint);
+        let saved: SiteCheckpoint = serde_json::from_value(self.save()).unwrap();
+        self.planner = SitePlanner::load(saved);
         self.is_listening = true;
     }
 
@@ -274,28 +268,23 @@ fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothin
 }
 
 #[test]
-fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
+fn unreadable_site_is_closed_until_it_is_corrected() {
     let mut cluster = Cluster::new();
     cluster.write(SitesEntryKind::Site, "s.test", r#"{"to":"a"}"#, None).unwrap();
-    assert_eq!(cluster.served("s.test"), "a");
-    for (host, text, expected) in
-        [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "b"), (2, r#"{"to":"c"}"#, "c")]
-    {
-        let mut theirs = LegacySiteStore::default();
+    for (text, expected) in [(r#"{"to":"b","of_a_later_release":1}"#, "b"), (r#"{"to":"c"}"#, "c")] {
         cluster.now_ms += 10;
-        theirs.write(
-            (SitesEntryKind::Site, "s.test".into()),
-            Some(overlay_wire::definition::Content { text: Some(text.into()), trial: None }),
-            cluster.now_ms,
-        );
-        cluster.planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));
-        let imports = cluster.plan_with(&cluster.gossip_inputs()).imports;
-        cluster.store.import(imports, cluster.now_ms);
+        let import = ImportedVersion {
+            key: key_of(SitesEntryKind::Site, "s.test").unwrap(),
+            rank: cluster.now_ms,
+            content: overlay_wire::definition::Content { text: Some(text.into()), trial: None },
+            author: author(),
+        };
+        cluster.store.import([import], cluster.now_ms);
 
         assert_eq!(cluster.served("s.test"), expected);
         assert_eq!(cluster.codes().contains(&"SITE_INVALID".to_owned()), text.contains("later"));
         let active = cluster.plan().site("s.test").unwrap().text;
-        assert_eq!(overlay_routes::placeholder::is_closed(&active), text.contains("later"));
+        assert_eq!(overlay_routes::closed::is_closed(&active), text.contains("later"));
     }
 }
 
@@ -397,4 +386,13 @@ fn certificate_beyond_the_full_list_is_never_shown_as_none() {
 
     cluster.proxy.further_files.insert("shop.test".to_owned(), u64::MAX);
     assert_eq!(cluster.plan().list.sites[0].certificate, "files");
+}
+
+/// Returns the request that writes these definitions.
+pub(crate) fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> ChangeSet {
+    let change = |SiteDefinition { subject, name, text }| {
+        let key = key_of(subject, &name).expect("it is a definition");
+        DefinitionChange { key, base: BaseVersion::Any, text }
+    };
+    ChangeSet { changes: definitions.into_iter().map(change).collect(), trial_ms, ..ChangeSet::default() }
 }

@@ -19,7 +19,7 @@ pub struct StoredService {
     pub rivals: Vec<ServiceAuthor>,
 }
 
-/// Adds the hosts that report another definition as rivals. The newest report stands in for a service that is not stored yet.
+/// Adds a host as a rival if its configuration has another definition. That stands in for a service that is not stored yet.
 pub(super) fn with_reported(
     mut services: BTreeMap<String, StoredService>,
     reports: &[HostPublication],
@@ -28,9 +28,7 @@ pub(super) fn with_reported(
     for report in reports {
         versions.extend(report.definitions.iter().map(|(name, version)| (name, version, report)));
     }
-    versions.sort_by_key(|&(name, version, report)| {
-        (name, Reverse(version), report.copies.contains(name), Reverse(&report.id))
-    });
+    versions.sort_by_key(|&(name, version, report)| (name, Reverse(version), Reverse(&report.id)));
 
     for (name, version, report) in versions {
         let author = ServiceAuthor { node: Arc::clone(&report.name), at_ms: version.at_ms };
@@ -42,7 +40,7 @@ pub(super) fn with_reported(
             continue;
         };
 
-        if !report.copies.contains(name) && version.definition.is_some() && version.definition != service.definition {
+        if version.definition.is_some() && version.definition != service.definition {
             service.rivals.push(author);
             service.rivals.sort_by_key(|rival| Reverse(rival.at_ms));
         }

@@ -308,9 +308,7 @@ impl DefinitionCluster {
     ) -> Result<(), Box<Violation>> {
         let gossip = self.world.nodes[author].engine().expect("it has just answered");
         let is_named = |id: HostId| {
-            deliveries.get(&id).is_some_and(|delivery| {
-                !matches!(delivery, DeliveryOutcome::Confirmed(OfferAck::Saved) | DeliveryOutcome::Older)
-            })
+            deliveries.get(&id).is_some_and(|delivery| !matches!(delivery, DeliveryOutcome::Confirmed(OfferAck::Saved)))
         };
 
         let mut confirmed_by = if command.is_saved { vec![author] } else { Vec::new() };

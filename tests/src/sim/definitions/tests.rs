@@ -198,20 +198,14 @@ fn trial_that_runs_again_breaks_s27() {
 }
 
 #[test]
-fn hosts_that_go_by_their_wall_clocks_break_s27() {
+fn trial_that_outlasts_its_time_breaks_s27() {
     require_trial_ends(&mut cluster()).unwrap();
 
-    // Nobody asks a member of an older release how much time is left.
     let mut cluster = cluster();
-    for host in 0..MIN_HOSTS - 1 {
-        let mut own = crate::sim::cast::own_host(host);
-        own.features |= overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-        let now = cluster.now(host).instant;
-        gossip(&mut cluster, host).set_own_host(own, now).unwrap();
-        cluster.world.drain(host).unwrap();
-    }
+    let mut trial = super::trials::begin(&mut cluster).unwrap();
+    trial.end = cluster.world.now();
     cluster.run_for(5 * SECOND).unwrap();
-    assert_breaks(require_trial_ends(&mut cluster), "S27", "a trial");
+    assert_breaks(trial.check(&cluster), "S27", "runs a trial after its end");
 }
 
 #[test]

@@ -35,10 +35,10 @@ enum Event {
 }
 
 /// The trial, as its author has timed it.
-struct Watched {
+pub(super) struct Watched {
     id: u64,
     /// Its end in virtual time.
-    end: Duration,
+    pub(super) end: Duration,
     /// The host that has only its own wall clock to go by, and until when.
     guessing: Option<(usize, Duration)>,
     /// For each host that has the trial, whether its end may stem from that guess, and so lie too early.
@@ -105,7 +105,7 @@ fn prepare(cluster: &mut DefinitionCluster) -> Result<Vec<(Duration, usize, Even
 }
 
 /// Has the first author begin the trial, and returns as soon as that host has it.
-fn begin(cluster: &mut DefinitionCluster) -> Result<Watched, Box<Violation>> {
+pub(super) fn begin(cluster: &mut DefinitionCluster) -> Result<Watched, Box<Violation>> {
     cluster.submit(0, Intent::Try(DefinitionKind::ALL.map(key_of).to_vec(), 1));
 
     while cluster.find_busy().is_some() {
@@ -150,7 +150,7 @@ impl Watched {
         }
     }
 
-    fn check(&mut self, cluster: &DefinitionCluster) -> Result<(), Box<Violation>> {
+    pub(super) fn check(&mut self, cluster: &DefinitionCluster) -> Result<(), Box<Violation>> {
         let now = cluster.world.now();
         for (host, gossip) in cluster.honest() {
             let now_ms = cluster.world.unix_ms(host);

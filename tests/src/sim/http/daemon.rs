@@ -12,7 +12,7 @@ use overlay_director::coordinator::{
 };
 use overlay_director::definitions::ProposalReview;
 use overlay_director::exposure::ExposureContext;
-use overlay_director::sites::{GossipInputs, SavedSites, SiteContext, SitePlanner, SitesPlan};
+use overlay_director::sites::{GossipInputs, SiteCheckpoint, SiteContext, SitePlanner, SitesPlan};
 use overlay_director::{ClockReading, Director, DirectorInput, DirectorOutputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
@@ -71,17 +71,17 @@ pub(super) struct Daemon {
 
 impl Daemon {
     pub(super) fn start(host: HostState, files: &Files, director: &mut Director, now: Instant) -> Self {
-        let sites: SavedSites = files.sites.load();
+        let sites: SiteCheckpoint = files.sites.load();
         let mesh: SavedMesh = files.mesh.load();
-        director.handle_input(DirectorInput::Proxies(Arc::new(sites.checkpoint.facts.clone())), now);
+        director.handle_input(DirectorInput::Proxies(Arc::new(sites.facts.clone())), now);
         director.handle_input(DirectorInput::Mesh(Arc::new(mesh.facts.clone())), now);
 
-        let mut coordinator = Coordinator::new(sites.checkpoint.clone(), mesh);
+        let mut coordinator = Coordinator::new(sites.clone(), mesh);
         coordinator.handle_start(&host, now);
 
         Self {
             coordinator,
-            planner: SitePlanner::load(sites.checkpoint),
+            planner: SitePlanner::load(sites),
             definitions: Definitions::default(),
             host,
             jobs: Vec::new(),
@@ -164,7 +164,7 @@ impl Daemon {
                     self.open_way(ProxyKind::Sites, facts.map(DirectorInput::Proxies), director, now)
                 }
                 CoordinatorJob::SaveSites => {
-                    let outcome = self.planner.save(self.host.id, now.unix_ms, |saved| files.sites.save(saved));
+                    let outcome = self.planner.save(|saved| files.sites.save(saved));
                     JobResult::Saved(ProxyKind::Sites, outcome)
                 }
                 CoordinatorJob::PlanMesh(job) => {
@@ -181,7 +181,7 @@ impl Daemon {
 
     pub(super) fn follow_definitions(&mut self, gossip: &Gossip) {
         self.definitions = gossip.definitions().clone();
-        self.coordinator.handle_definitions(&self.definitions, gossip.mirror());
+        self.coordinator.handle_definitions(&self.definitions);
     }
 
     /// Handles an administrator's request to change definitions, which must be valid. The machine saves them in its next turn.

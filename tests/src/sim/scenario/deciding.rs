@@ -185,7 +185,7 @@ pub(super) fn run_edge(request: &Request) -> Result<Outcome, Box<Violation>> {
         for (_, config, machine) in cluster.world.directors() {
             announced += edge_model::announced(machine).count();
             chosen += machine.snapshot.tables.egress.chosen.len();
-            outdated += usize::from(BTreeMap::from_iter(config.edge_book.lock().active()) != newest);
+            outdated += usize::from(BTreeMap::from_iter(config.edge_definitions.clone()) != newest);
         }
     }
     let rows = vec![

@@ -167,7 +167,7 @@ pub const SCENARIOS: [Scenario; 25] = [
     },
     Scenario {
         name: "pod-labels",
-        about: "one of at least 32 nodes follows another's pods through a cut, restarts and an older member",
+        about: "one of at least 32 nodes follows another's pods through a cut and restarts",
         run: subscribing::run,
     },
     Scenario {

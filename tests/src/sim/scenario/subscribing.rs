@@ -17,8 +17,6 @@ const OWNER: usize = 1;
 const SUBSCRIBER: usize = 2;
 /// A node that asks for nothing.
 const BYSTANDER: usize = 3;
-/// The member that runs an older release for a while.
-const OLDER: usize = 4;
 const LIMIT: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(20);
 
@@ -69,11 +67,6 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     script.expect("a pod is sought by name", SUBSCRIBER, &[sought], &[])?;
     script.expect("others have heard nothing", BYSTANDER, &[], &[kept, sought])?;
 
-    script.describe_older(cast::own_host(OLDER))?;
-    script.expect("an older member gets records", OLDER, &[kept, sought], &[first, second])?;
-    script.describe_older(cast::own_node(OLDER))?;
-    script.expect("they are withdrawn after its upgrade", OLDER, &[], &[kept, sought])?;
-    script.expect("subscriptions outlast both", SUBSCRIBER, &[kept, sought], &[])?;
     Ok(request.outcome("pod-labels", &script.world, script.rows))
 }
 
@@ -92,10 +85,6 @@ impl Script {
     fn restart(&mut self, node: usize) -> Result<(), Box<Violation>> {
         self.world.apply(Fault::Crash(node, Damage::None))?;
         self.world.apply(Fault::Boot(node))
-    }
-
-    fn describe_older(&mut self, own: OwnHost) -> Result<(), Box<Violation>> {
-        with_engine(&mut self.world, OLDER, |engine, now| engine.set_own_host(own, now).expect("the record fits"))
     }
 
     /// Measures how long a node takes to have the right labels of some pods, and none of others.

@@ -4,7 +4,8 @@ use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion}
 use overlay_services::catalogue::{HostPresence, HostPublication};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Content, VersionAuthor};
-use overlay_wire::gossip::services::{HostZone, TimedDefinition};
+use overlay_wire::gossip::HostZone;
+use overlay_wire::gossip::services::TimedDefinition;
 
 use super::*;
 use overlay_definitions::stored::configured_text;
@@ -47,7 +48,6 @@ impl Cluster {
             place: HostZone::default(),
             instances: Vec::new(),
             definitions: versions.collect(),
-            copies: BTreeSet::new(),
         };
         Catalogue::new(&[report], &self.config.cidr, &Catalogue::default())
     }

@@ -9,7 +9,7 @@ fn definition(subject: SitesEntryKind, name: &str, text: &str) -> SiteDefinition
 }
 
 fn file_of(definitions: Vec<SiteDefinition>) -> ChangeSet {
-    ChangeSet { source: ChangeSource::File, ..change_set(definitions, None).unwrap() }
+    ChangeSet { source: ChangeSource::File, ..change_set(definitions, None) }
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn several_mistakes_are_all_named() {
         definition(SitesEntryKind::Site, "b.test", r#"{"to":1}"#),
     ];
 
-    let review = Cluster::new().review(change_set(definitions, None).unwrap());
+    let review = Cluster::new().review(change_set(definitions, None));
     let names: Vec<&str> = review.faults.iter().map(|fault| fault.key.name.as_str()).collect();
     assert_eq!(names, ["a.test", "a.test", "b.test"]);
 }
@@ -48,7 +48,7 @@ fn host_moves_to_another_proxy_in_one_proposal() {
     let removal = SiteDefinition { subject: SitesEntryKind::Proxy, name: "edge".to_owned(), text: None };
     let definitions = vec![removal, definition(SitesEntryKind::Proxy, "other", r#"{"hosts":["h1"]}"#)];
 
-    assert_eq!(Cluster::new().review(change_set(definitions, None).unwrap()).faults, []);
+    assert_eq!(Cluster::new().review(change_set(definitions, None)).faults, []);
 }
 
 #[test]

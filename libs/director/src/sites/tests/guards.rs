@@ -17,7 +17,7 @@ impl Cluster {
 
     pub(super) fn notes(&mut self, subject: SitesEntryKind, name: &str, text: &str) -> String {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
-        let notes = self.review(change_set(vec![change], None).unwrap()).notes.concat();
+        let notes = self.review(change_set(vec![change], None)).notes.concat();
         self.write(subject, name, text, None).unwrap();
         notes
     }
@@ -96,7 +96,7 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
     let mut cluster = Cluster::new();
     let mut notes = |subject, name: &str, text: &str| {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
-        let request = change_set(vec![change], None).unwrap();
+        let request = change_set(vec![change], None);
         let proposal = Proposal::new(cluster.store.clone(), request, cluster.now_ms).unwrap();
         cluster.plan().notes_on(&proposal).concat() + &cluster.notes(subject, name, text)
     };
@@ -152,7 +152,7 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
         name: "a.test".into(),
         text: Some(r#"{"to":"web","private":true,"visitors":"device:typo"}"#.into()),
     };
-    let on_trial = cluster.review(change_set(vec![change], Some(5000)).unwrap()).notes.concat();
+    let on_trial = cluster.review(change_set(vec![change], Some(5000))).notes.concat();
     assert!(on_trial.contains("unless you confirm it, a.test loses this protection again: `private`"), "{on_trial}");
 
     let plan = cluster.plan();

@@ -106,14 +106,14 @@ fn new_host_takes_the_guards_of_one_that_saw_them() {
     witness.run(&[API]);
 
     let mut presences = presence::ProxyPresences::default();
-    presences.handle_document(OLDER, &mut sites::parse(&witness.plan().published));
+    presences.handle_document(OTHER, &mut sites::parse(&witness.plan().published));
     let mut guards = KeptGuards::default();
-    guards.merge(presences.guards_of(OLDER).unwrap(), &witness.store);
+    guards.merge(presences.guards_of(OTHER).unwrap(), &witness.store);
     assert!(guards.forget("a.apps.test", &witness.store).notes[0].contains("`private` of wiki"));
 
     witness.forget("a.apps.test");
     let mut late = KeptGuards::default();
-    late.merge(presences.guards_of(OLDER).unwrap(), &witness.store);
+    late.merge(presences.guards_of(OTHER).unwrap(), &witness.store);
     assert!(late.is_empty());
 }
 

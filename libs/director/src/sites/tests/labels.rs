@@ -31,7 +31,7 @@ impl Cluster {
 
     fn notes_of(&self, subject: SitesEntryKind, name: &str, text: Option<&str>) -> String {
         let change = SiteDefinition { subject, name: name.into(), text: text.map(Into::into) };
-        self.review(change_set(vec![change], None).unwrap()).notes.join("; ")
+        self.review(change_set(vec![change], None)).notes.join("; ")
     }
 }
 
@@ -100,7 +100,6 @@ fn login_of_one_instance_holds_for_all_and_trusts_only_the_hosts_of_its_set() {
     let all = [rollout, [("h1", "auth", None), ("h2", "auth", None)]].concat();
     assert_eq!(cluster.with(&all), "auth h1, web h2 h3");
     assert!(cluster.plan().problems[0].next.contains("site settings set login --hosts h1,h2"));
-    assert!(!cluster.save()["definitions"].to_string().contains("login"), "0.3.0 could not open the file");
 
     assert_eq!(cluster.with(&all), "", "the trial has ended");
 }

@@ -65,8 +65,8 @@ fn addresses_outlast_failed_lookups_and_a_restart() {
     answer(&mut cluster, "192.0.2.7");
     cluster.lookups.handle_result("nas.lan", Err("no answer".to_owned()));
 
-    let saved: SavedSites = serde_json::from_value(cluster.save()).unwrap();
-    cluster.lookups = LookupSchedule::new(saved.checkpoint.lookups);
+    let saved: SiteCheckpoint = serde_json::from_value(cluster.save()).unwrap();
+    cluster.lookups = LookupSchedule::new(saved.lookups);
     cluster.restart();
 
     let PlannedSites { plan, is_complete, .. } = cluster.plan_with(&cluster.gossip_inputs());
@@ -106,7 +106,7 @@ fn url_does_not_get_around_the_hosts_of_its_site() {
         text: Some(r#"{"to":"http://nas.lan","hosts":["h2"]}"#.to_owned()),
     };
     let source = overlay_control::api::ChangeSource::File;
-    let review = cluster.review(ChangeSet { source, ..change_set(vec![site], None).unwrap() });
+    let review = cluster.review(ChangeSet { source, ..change_set(vec![site], None) });
     commit(&mut cluster.store, review, cluster.now_ms).unwrap();
     assert!(servers(&plan(&mut cluster)).is_empty());
 }

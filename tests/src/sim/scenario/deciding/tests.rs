@@ -1,4 +1,4 @@
-//! Services and public addresses in the cluster's store: restarts, trials, configuration files and older releases.
+//! Services and public addresses in the cluster's store: restarts, trials and configuration files.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -6,21 +6,19 @@ use std::net::SocketAddr;
 use overlay_director::{StoredText as _, configured_services};
 use overlay_wire::definition::{Content, EntryTrial};
 use overlay_wire::edge::EdgePurpose;
-use overlay_wire::gossip::edge::EdgeDefinitions;
-use overlay_wire::gossip::services::{HostZone, TimedVersion};
+use overlay_wire::gossip::HostZone;
+use overlay_wire::gossip::services::TimedVersion;
 
 use super::*;
 use crate::sim::machine::Machine;
 
 const PUBLIC: [u8; 4] = [198, 18, 200, 1];
-/// The host without a director. It stands for an older release.
-const OLDER: usize = 3;
 
-/// Returns three hosts with a director and the older one. The second runs an instance of `web` at port 8080.
+/// Returns three hosts with a director. The second runs an instance of `web` at port 8080.
 fn cluster(members: Members) -> World {
     let mut world =
-        World::new(Settings { nodes: 4, loss: 0.0, seed: 1, start: Start::Introduced, liars: 0, members }).unwrap();
-    for host in 0..OLDER {
+        World::new(Settings { nodes: 3, loss: 0.0, seed: 1, start: Start::Introduced, liars: 0, members }).unwrap();
+    for host in 0..3 {
         world.configure(host, |_| ()).unwrap();
     }
 
@@ -94,7 +92,7 @@ fn rivals(world: &World) -> Vec<&str> {
 fn restart_without_the_author_opens_only_the_defined_port() {
     let mut world = cluster(Members::Configured);
     define(&mut world, 0, 80);
-    for host in [0, 2, OLDER] {
+    for host in [0, 2] {
         world.apply(Fault::Crash(host, Damage::None)).unwrap();
     }
 
@@ -118,7 +116,7 @@ fn only_a_change_that_was_overwritten_unknowingly_is_a_conflict() {
     define(&mut world, 2, 81);
     assert!(rivals(&world).is_empty());
 
-    world.apply(Fault::Partition(vec![0, 0, 1, 1])).unwrap();
+    world.apply(Fault::Partition(vec![0, 0, 1])).unwrap();
     define(&mut world, 0, 82);
     define(&mut world, 2, 83);
     world.apply(Fault::Heal).unwrap();
@@ -128,45 +126,16 @@ fn only_a_change_that_was_overwritten_unknowingly_is_a_conflict() {
 }
 
 #[test]
-fn unconfirmed_trial_ends_on_newer_and_older_hosts() {
+fn unconfirmed_trial_ends_on_other_hosts() {
     let mut world = cluster(Members::Configured);
     define(&mut world, 0, 80);
     let trial = EntryTrial { until_ms: world.unix_ms(0) + 15_000, before: Some(with_port(80).to_text()) };
     write(&mut world, Content { text: Some(with_port(81).to_text()), trial: Some(trial) });
 
-    let author = cast::identity(0).host_id();
     for port in [81, 80] {
         assert_eq!(public_ports(&world), [port]);
-        let older = world.nodes[OLDER].engine_mut().unwrap();
-        assert_eq!(older.services()[&author].definitions["web"].definition, Some(with_port(port)));
-        assert_eq!(older.table_of::<EdgeDefinitions>(author).len(), 1);
         settle(&mut world);
     }
-}
-
-#[test]
-fn definitions_of_an_older_host_count_in_their_time_until_they_are_replaced() {
-    let mut world = cluster(Members::Configured);
-    let at_ms = world.unix_ms(OLDER) + 75_000;
-    let services = [("web".to_owned(), TimedVersion { at_ms, definition: Some(with_port(80)) })].into();
-    let addresses =
-        [((EdgePurpose::Public, "web".to_owned()), TimedVersion { at_ms, definition: Some(public()) })].into();
-
-    let now = world.nodes[OLDER].clock(world.base, world.now());
-    let older = world.nodes[OLDER].engine_mut().unwrap();
-    older.publish_definitions(&HostZone::default(), &services, &BTreeSet::new(), now);
-    older.publish_table::<EdgeDefinitions>(&addresses, &[], now);
-    world.drain(OLDER).unwrap();
-    settle(&mut world);
-    assert!(public_ports(&world).is_empty());
-
-    settle(&mut world);
-    restart(&mut world, 1);
-    assert_eq!(public_ports(&world), [80]);
-
-    define(&mut world, 0, 81);
-    assert_eq!(public_ports(&world), [81]);
-    assert_eq!(rivals(&world), ["h4"]);
 }
 
 #[test]

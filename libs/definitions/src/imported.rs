@@ -1,43 +1,36 @@
-//! Keeps a stored definition's meaning when a default changes.
+//! Reads the signed sites that date from 0.3.0, whose texts do not state two settings that were on by default then.
 //!
-//! Release 0.4.0 changed two defaults: instances got paths as they were sent, and a sign-in page at a path got the client's path instead
-//! of its URL. A version that 0.3.0 wrote is therefore read with the old values as explicit keys, and its next change stores them. The
-//! stored text stays as it is until then, because older hosts echo it.
-//!
-//! A version that 0.4.0 wrote on top of such a one may mean either. It keeps 0.4.0's meaning, and `status` asks the administrator.
+//! Instances got normalised paths, and a sign-in page at a path got the client's URL. Without `normalise_paths`, `//private` would get
+//! past an application's own check. The migration of state files writes both keys out. A version that was signed without them cannot be
+//! rewritten, and members still pass it on, so it is read with them until its next change stores them.
 
 use std::borrow::Cow;
 
-use overlay_control::api::Problem;
-use overlay_control::{ProblemCode, first_names};
+use overlay_control::first_names;
 use overlay_routes::site::{self, KeyTable};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
-use super::keys::{NORMALISE_PATHS, RETURN_URL, for_each_rule};
-use super::placeholder;
+const NORMALISE_PATHS: &str = "normalise_paths";
+const RETURN_URL: &str = "return_url";
 
 /// The kinds that have keys with a changed default, and that 0.3.0 knew.
 const KINDS: [DefinitionKind; 3] = [DefinitionKind::SITE, DefinitionKind::DELEGATION, DefinitionKind::SERVICE_RULES];
 
 /// Returns the text of a version that is in effect at `now_ms`, which depends on whether its trial is still running.
 ///
-/// If the version was imported from an older release, the defaults that have changed since are written into the text.
+/// If the version was imported, the defaults that have changed since are written into the text.
 #[must_use]
 pub fn text_at<'a>(store: &Definitions, entry: &'a DefinitionEntry, now_ms: u64) -> Option<Cow<'a, str>> {
     entry.text_at(now_ms).map(|text| with_old_defaults(store, entry, text, now_ms))
 }
 
 /// The same for one of a version's texts.
-pub(crate) fn with_old_defaults<'a>(
-    store: &Definitions,
-    entry: &DefinitionEntry,
-    text: &'a str,
-    now_ms: u64,
-) -> Cow<'a, str> {
+#[must_use]
+pub fn with_old_defaults<'a>(store: &Definitions, entry: &DefinitionEntry, text: &'a str, now_ms: u64) -> Cow<'a, str> {
     let key = entry.key();
-    if !entry.version().is_imported() || !KINDS.contains(&key.kind) || has_later_key(key, text) {
+    if !entry.version().is_imported() || !KINDS.contains(&key.kind) || text.contains(NORMALISE_PATHS) {
         return text.into();
     }
 
@@ -51,38 +44,11 @@ pub(crate) fn with_old_defaults<'a>(
 /// Returns a note if that keeps an old default.
 pub fn inherit(store: &Definitions, key: &DefinitionId, table: &mut KeyTable, now_ms: u64) -> Option<String> {
     let entry = store.current(key).filter(|entry| entry.version().imported_rank > 0 && KINDS.contains(&key.kind))?;
-    let values = match text_at(store, entry, now_ms) {
-        Some(text) => ChangedDefaults::of(site::table(&text).ok()?),
-        // A new definition under an old name has today's defaults. They are written out, or it would look like one that may mean either.
-        None => ChangedDefaults { normalises: Some(false), returns_url: Some(false) },
-    };
+    let values = ChangedDefaults::of(site::table(&text_at(store, entry, now_ms)?).ok()?);
 
     let kept = values.fill(store, key.kind, table, now_ms);
     let kept = first_names(kept.into_iter().filter(|(_, value)| *value).map(|(name, _)| format!("`{name} = true`")));
     (!kept.is_empty()).then(|| format!("{key} dates from 0.3.0, and keeps {kept}; write `false` to change that"))
-}
-
-/// Returns the warning about definitions from 0.3.0 that 0.4.0 has written again, and that do not say which defaults they mean.
-#[must_use]
-pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
-    let rewritten = KINDS.into_iter().flat_map(|kind| store.of_kind(kind));
-    let rewritten = rewritten.filter(|entry| entry.version().imported_rank > 0 && !entry.version().is_imported());
-
-    let mut ambiguous = Vec::new();
-    for entry in rewritten {
-        let Some(Ok(mut table)) = entry.text_at(now_ms).map(site::table) else { continue };
-        let any = ChangedDefaults { normalises: Some(true), returns_url: Some(true) };
-        let missing = any.fill(store, entry.key().kind, &mut table, now_ms);
-        ambiguous.extend(missing.into_iter().map(|(name, _)| format!("`{name}` of {}", entry.key())));
-    }
-
-    (!ambiguous.is_empty()).then(|| Problem {
-        code: ProblemCode::OldDefault.into(),
-        what: format!("the upgrade to 0.4.0 may have changed {}", first_names(ambiguous)),
-        why: "0.3.0 had these on, and 0.4.0 turned them off; an application that guards paths by itself may now serve `//private`"
-            .to_owned(),
-        next: "set each to true or false, as in `overlayctl site set NAME --set normalise_paths=true`".to_owned(),
-    })
 }
 
 /// Values for the keys whose default has changed.
@@ -140,8 +106,12 @@ fn all_proxies_set_normalise_paths(store: &Definitions, kind: DefinitionKind, no
     texts.peek().is_some() && texts.all(|text| text.contains(NORMALISE_PATHS))
 }
 
-/// Whether 0.3.0 cannot have written a text. It has then only carried it for a later release.
-fn has_later_key(key: &DefinitionId, text: &str) -> bool {
-    text.contains(NORMALISE_PATHS)
-        || key.kind.subject().is_some_and(|subject| placeholder::newer_key(subject, &key.name, text).is_some())
+/// Visits a definition's own keys, and each of its rules.
+fn for_each_rule(table: &mut KeyTable, mut visit: impl FnMut(&mut KeyTable)) {
+    visit(table);
+    let rules = table.get_mut("rule").and_then(Value::as_array_mut).into_iter().flatten();
+    rules.filter_map(Value::as_object_mut).for_each(visit);
 }
+
+#[cfg(test)]
+mod tests;

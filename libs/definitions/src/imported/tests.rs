@@ -1,4 +1,4 @@
-//! The meaning of definitions from older releases, and what those releases are told.
+//! The meaning of signed sites that date from 0.3.0.
 
 use overlay_control::api::ChangeSource;
 use overlay_routes::site;
@@ -9,9 +9,7 @@ use overlay_wire::definition::{
 };
 use serde_json::{Value, json};
 
-use super::upgrade::{UpgradedHost, has_warnings, warnings};
-use super::{keys, meaning};
-use crate::Definition;
+use super::{inherit, text_at};
 use crate::proposal::Proposal;
 
 fn key() -> DefinitionId {
@@ -49,7 +47,7 @@ fn written(table: &Value, imported_rank: u64) -> Definitions {
 }
 
 fn meaning_of(store: &Definitions) -> Value {
-    serde_json::from_str(&meaning::text_at(store, store.current(&key()).unwrap(), 10).unwrap()).unwrap()
+    serde_json::from_str(&text_at(store, store.current(&key()).unwrap(), 10).unwrap()).unwrap()
 }
 
 #[test]
@@ -68,7 +66,6 @@ fn site_from_0_3_keeps_its_defaults_as_explicit_keys() {
 fn new_site_and_chosen_values_stay_as_they_are() {
     let plain = json!({ "to": "a" });
     assert_eq!(meaning_of(&written(&plain, 0)), plain);
-    assert!(meaning::warning(&written(&plain, 0), 10).is_none());
 
     let proxy =
         (DefinitionId::new(DefinitionKind::PROXY, "edge"), json!({ "hosts": ["h1"], "normalise_paths": false }));
@@ -79,20 +76,10 @@ fn new_site_and_chosen_values_stay_as_they_are() {
 }
 
 #[test]
-fn site_that_0_4_has_written_again_gets_a_warning_until_it_says() {
-    let unsure = written(&json!({ "to": "a" }), 5);
-    assert_eq!(meaning_of(&unsure), json!({ "to": "a" }));
-    assert!(meaning::warning(&unsure, 10).unwrap().what.contains("`normalise_paths` of the site a.test"));
-
-    assert!(meaning::warning(&written(&json!({ "to": "a", "normalise_paths": false }), 5), 10).is_none());
-    assert!(meaning::warning(&imported(&[(key(), json!({ "to": "a" }))]), 10).is_none());
-}
-
-#[test]
 fn file_from_0_3_changes_nothing_and_its_trial_goes_back_to_the_old_meaning() {
     let current = imported(&[(key(), json!({ "to": "a" }))]);
     let mut table = site::table(r#"{"to":"a"}"#).unwrap();
-    assert!(meaning::inherit(&current, &key(), &mut table, 10).unwrap().contains("normalise_paths = true"));
+    assert!(inherit(&current, &key(), &mut table, 10).unwrap().contains("normalise_paths = true"));
 
     let proposal =
         Proposal { current, changes: [].into(), trial_ms: Some(1000), source: ChangeSource::File, now_ms: 10 };
@@ -100,40 +87,4 @@ fn file_from_0_3_changes_nothing_and_its_trial_goes_back_to_the_old_meaning() {
 
     let Some(DefinitionEdit::Write { content, .. }) = proposal.edit(&key(), None) else { panic!("no removal") };
     assert!(content.trial.unwrap().before.unwrap().contains(r#""normalise_paths":true"#));
-}
-
-#[test]
-fn keys_of_0_5_are_taken_out_at_every_depth() {
-    let login = json!({ "to": "auth" });
-    let site = json!({ "drain_timeout": "1s", "rule": [{ "forward_auth": login, "return_url": true }] });
-
-    let reduced = keys::without_keys_of_0_5(&site.to_string());
-    assert_eq!(reduced.as_deref(), Some(r#"{"rule":[{"forward_auth":{"to":"auth"}}]}"#));
-    assert_eq!(keys::without_keys_of_0_5(r#"{"path":"/drain_timeout"}"#), None);
-}
-
-#[test]
-fn upgrade_warns_only_of_what_the_cluster_uses() {
-    assert_eq!(["0.3.0", "0.4.0", "0.30.0"].map(has_warnings), [true, false, false]);
-    assert_eq!(warnings(&UpgradedHost::default()), [""; 0]);
-
-    let definitions = [
-        (DefinitionId::new(DefinitionKind::PROXY, "edge"), r#"{"hosts":["h1"]}"#),
-        (DefinitionId::new(DefinitionKind::SITE, "capped.test"), r#"{"to":"a","max_requests":9}"#),
-        (DefinitionId::new(DefinitionKind::SITE, "free.test"), r#"{"to":"a"}"#),
-        (DefinitionId::new(DefinitionKind::SERVICE, "near"), r#"{"locality":{"mode":"strict"}}"#),
-    ];
-    let prefix = |text: &str| vec![text.parse().unwrap()];
-    let host = UpgradedHost {
-        definitions: definitions.map(|(key, text)| (key.clone(), Definition::parse(&key, text).unwrap())).into(),
-        announced: prefix("10.9.0.0/16"),
-        foreign_peers: vec![("inside".to_owned(), prefix("10.9.1.0/24")), ("apart".to_owned(), prefix("10.8.0.0/24"))],
-        has_docker: true,
-    };
-
-    let warnings = warnings(&host);
-    assert_eq!(warnings.len(), 5);
-    for (warning, name) in warnings.iter().zip(["of inside,", "Docker", "edge", "for free.test are", "of near,"]) {
-        assert!(warning.contains(name), "{warning}");
-    }
 }
