@@ -18,6 +18,7 @@ mod kubernetes;
 mod manual;
 mod membership;
 pub mod mesh;
+mod migration;
 mod net;
 pub mod process;
 pub mod requests;

@@ -6,19 +6,15 @@ use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_control::api::ProxyTables;
 use overlay_director::ProxyRequirements;
-use overlay_director::sites::{SavedSites, SiteCheckpoint, SitePlanner, SitesPlan};
-use overlay_wire::HostId;
-use overlay_wire::definition::VersionAuthor;
+use overlay_director::sites::{SiteCheckpoint, SitePlanner, SitesPlan};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::state::definitions::DefinitionState;
 use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
-const FILE: &str = "sites";
-const VERSION: u16 = 1;
+pub(crate) const FILE: &str = "sites";
+pub(crate) const VERSION: u16 = 2;
 
 #[derive(Debug)]
 pub(crate) struct SiteState {
@@ -32,38 +28,29 @@ pub(crate) struct SiteState {
     pub(crate) tables: watch::Sender<Arc<ProxyTables>>,
     /// Only blocking threads lock it, because it is held while planning and saving.
     planner: Mutex<SitePlanner>,
-    own: HostId,
     /// `None` once the host has left its cluster.
     file: Mutex<Option<TwoSlotFile>>,
 }
 
 impl SiteState {
-    /// Loads the saved state, imports its definitions, and returns the coordinator's part of it too. `own` is this host.
+    /// Loads the saved state, and returns it for the coordinator too.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(
-        directory: &Arc<StateDir>,
-        definitions: &DefinitionState,
-        own: &VersionAuthor,
-    ) -> Result<(Self, SiteCheckpoint), StateFileError> {
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<(Self, SiteCheckpoint), StateFileError> {
         let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
-        let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));
-        let mut saved = parsed.unwrap_or_else(|error| {
+        let parsed = loaded.map_or(Ok(SiteCheckpoint::default()), |loaded| serde_json::from_slice(&loaded.payload));
+        let checkpoint = parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved sites cannot be read; members will resend them");
-            SavedSites::default()
+            SiteCheckpoint::default()
         });
 
-        definitions.import(saved.take_imports(own));
-
-        let checkpoint = saved.checkpoint;
         let state = Self {
             plan: ArcSwap::default(),
             requirements: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
             planned: Notify::new(),
             tables: watch::Sender::default(),
             planner: Mutex::new(SitePlanner::load(checkpoint.clone())),
-            own: own.host,
             file: Mutex::new(Some(file)),
         };
         Ok((state, checkpoint))
@@ -83,18 +70,18 @@ impl SiteState {
     /// Saves the planner's state.
     pub(crate) async fn save(self: &Arc<Self>) -> Result<(), ApiError> {
         let state = Arc::clone(self);
-        let save = move |planner: &mut SitePlanner| planner.save(state.own, unix_ms(), |saved| state.persist(saved));
+        let save = move |planner: &mut SitePlanner| planner.save(|saved| state.persist(saved));
         self.with_planner("writer of sites", save).await?
     }
 
-    /// Removes the file, so that the definitions do not reach another cluster.
+    /// Removes the file, so that its names and guards do not reach another cluster.
     pub(crate) fn erase(&self) {
         if let Some(Err(error)) = self.file.lock().take().map(|mut file| file.erase()) {
             tracing::error!(cause = %error, "the saved sites remain; remove them before this host joins again");
         }
     }
 
-    fn persist(&self, saved: &SavedSites) -> Result<(), ApiError> {
+    fn persist(&self, saved: &SiteCheckpoint) -> Result<(), ApiError> {
         let payload = serde_json::to_vec(saved).expect("all keys of maps are strings");
         let stored = self.file.lock().as_mut().map_or(Ok(()), |file| file.store(&payload));
         stored.map_err(|error| error.to_api())

@@ -58,7 +58,7 @@ pub enum DirectorRequest {
     Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<GossipInputs>),
-    /// Publish this host's, and import older members' definitions. The reply comes once the proxies' requirements are active.
+    /// Publish this host's document about sites. The reply comes once the proxies' requirements are active.
     PublishSites(SitePublication, oneshot::Sender<()>),
     /// Apply the Kubernetes tables, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),

@@ -38,7 +38,7 @@ pub struct SavedDriver {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavedPeerState {
     pub(crate) kind: SavedPeerKind,
-    /// Whether a WireGuard peer is a device. An older successor could not read a kind of its own for that.
+    /// Whether a WireGuard peer is a device.
     #[serde(default)]
     pub(crate) is_device: bool,
     pub(crate) name: String,

@@ -215,18 +215,17 @@ async fn serve<B: RequestHandler>(
                 Ok(have) => have?,
             },
         };
-        let (request, release, _large_slot) =
-            match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
-                Ok(ReceivedFrame::Request { request, release, slot }) => (*request, release, slot),
-                Ok(ReceivedFrame::OverQuota(refusal)) => return send(&mut stream, ControlReply::Error(refusal)).await,
-                Err(error) => {
-                    // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
-                    if let Some(answer) = explain(&error) {
-                        send(&mut stream, ControlReply::Error(answer)).await?;
-                    }
-                    return Err(error);
+        let (request, _large_slot) = match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
+            Ok(ReceivedFrame::Request { request, slot }) => (*request, slot),
+            Ok(ReceivedFrame::OverQuota(refusal)) => return send(&mut stream, ControlReply::Error(refusal)).await,
+            Err(error) => {
+                // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
+                if let Some(answer) = explain(&error) {
+                    send(&mut stream, ControlReply::Error(answer)).await?;
                 }
-            };
+                return Err(error);
+            }
+        };
         if let Some(why) = right.refusal(&request) {
             send(&mut stream, ControlReply::Error(forbidden(why))).await?;
             continue;
@@ -244,7 +243,7 @@ async fn serve<B: RequestHandler>(
                 answer = backend.handle(caller, request) => answer,
             };
             let reply = answer.map_or_else(ControlReply::Error, |response| ControlReply::Ok(Box::new(response)));
-            send(&mut stream, readable_by(release.as_deref(), reply)).await?;
+            send(&mut stream, reply).await?;
             continue;
         }
         if let Request::Proxy(ProxyRequest::Connect { address }) = request {
@@ -290,15 +289,8 @@ async fn serve<B: RequestHandler>(
         let reply = answer_in_time(backend, caller, request).await;
         drop(running);
         drop(permit);
-        send(&mut stream, readable_by(release.as_deref(), reply)).await?;
+        send(&mut stream, reply).await?;
     }
-}
-
-fn readable_by(release: Option<&str>, mut reply: ControlReply) -> ControlReply {
-    if let ControlReply::Ok(response) = &mut reply {
-        overlay_definitions::older::answers::adapt(response, release);
-    }
-    reply
 }
 
 /// Gives the proxy a connection to loopback, if the backend has permitted that.
@@ -399,8 +391,8 @@ async fn capture(stream: &mut UnixStream, mut batches: impl CaptureBatches) -> R
 
 /// The result of reading a frame.
 enum ReceivedFrame {
-    /// A request, with its sender's release. A large one keeps its slot until it has been answered.
-    Request { request: Box<Request>, release: Option<String>, slot: Option<QuotaPermit<u32>> },
+    /// A request. A large one keeps its slot until it has been answered.
+    Request { request: Box<Request>, slot: Option<QuotaPermit<u32>> },
     /// The refusal of a large request whose body was not read.
     OverQuota(ApiError),
 }
@@ -434,7 +426,7 @@ async fn receive(
             return Err(FrameError::Truncated);
         }
         let request = Box::new(frame::decode_request(&body)?);
-        Ok(ReceivedFrame::Request { request, release: frame::sender_release(&body), slot })
+        Ok(ReceivedFrame::Request { request, slot })
     };
     timeout(REQUEST_DEADLINE, rest).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }

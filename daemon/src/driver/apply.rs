@@ -83,9 +83,7 @@ impl Driver {
             }
             GossipEvent::DefinitionsChanged => {
                 let gossip = &self.gossip;
-                self.parts
-                    .coordinator
-                    .update(|coordinator| coordinator.handle_definitions(gossip.definitions(), gossip.mirror()));
+                self.parts.coordinator.update(|coordinator| coordinator.handle_definitions(gossip.definitions()));
             }
             GossipEvent::OwnIdentityElsewhere { .. } => {
                 self.parts.problem_table.set_duplicate_identity("another machine of this cluster");
@@ -168,9 +166,6 @@ impl Driver {
             state.may_define.store(self.gossip.may_define_services(own), Relaxed);
             state.grant.store(self.gossip.service_patterns(own).map(|text| Arc::new(text.to_owned())));
         }
-        if let Some((definitions, copies)) = out.service_definitions.take() {
-            state.registry.set_definitions(definitions, copies);
-        }
         if let Some(catalogue) = out.catalogue.take() {
             state.registry.note_index(catalogue.index(&WatchScope::All));
             state.catalogue.store(catalogue);
@@ -201,12 +196,6 @@ impl Driver {
             self.parts.report(ProblemSource::Edge, &[("edge-problem", problems)]);
             state.takeovers.fetch_add(out.takeovers, Relaxed);
             state.report.store(Arc::new(report));
-        }
-        if out.steps.contains(&DirectorStep::Edge)
-            && (state.is_unsaved.swap(false, Relaxed) || out.has_new_edge_definitions)
-        {
-            let state = Arc::clone(state);
-            tokio::task::spawn_blocking(move || state.save());
         }
     }
 

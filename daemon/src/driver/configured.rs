@@ -7,12 +7,7 @@ use overlay_routing::gossip::{ExpiredMembers, ForeignPrefixes, OwnHost, StaticMe
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
-use overlay_wire::gossip::body::{
-    FEATURE_AES, FEATURE_CLOCK, FEATURE_CLOSED_PORTS, FEATURE_COPIES, FEATURE_DEFINITIONS, FEATURE_DOCUMENTS,
-    FEATURE_EDGE, FEATURE_INDIRECT_PATHS, FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT, FEATURE_LABEL_REQUESTS,
-    FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES, FEATURE_RECOVERY, FEATURE_RELAYS,
-    FEATURE_SHARING, FEATURE_TRACE, FEATURE_TRIALS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
-};
+use overlay_wire::gossip::body::{FEATURE_AES, FEATURE_RELAYS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS};
 
 use crate::state::host_info::{StaticHostInfo, offers_aes};
 
@@ -66,26 +61,7 @@ pub(crate) fn own_host(host_info: &StaticHostInfo, config: &Config, endpoints: &
         wireguard_key: host_info.keys.public(),
         encapsulation: config.overlay.encapsulation,
         mtu: host_info.mtu,
-        features: FEATURE_CLOCK
-            | FEATURE_PATHS
-            | FEATURE_TRACE
-            | FEATURE_COPIES
-            | FEATURE_ON_FAIL
-            | FEATURE_LABEL_REQUESTS
-            | FEATURE_PODS
-            | FEATURE_EDGE
-            | FEATURE_DOCUMENTS
-            | FEATURE_SHARING
-            | FEATURE_MESH
-            | FEATURE_QUERIES
-            | FEATURE_DEFINITIONS
-            | FEATURE_TRIALS
-            | FEATURE_RECOVERY
-            | FEATURE_CLOSED_PORTS
-            | FEATURE_INDIRECT_PATHS
-            | FEATURE_KEY_PROOFS
-            | FEATURE_KEY_REPLACEMENT
-            | if offers_aes(config) { FEATURE_AES } else { 0 }
+        features: if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
             | if config.relay.serve { FEATURE_RELAYS } else { 0 }
             | if host_info.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },

@@ -86,11 +86,6 @@ impl GossipLog {
                 NO_MEMBER,
                 "every member gets the labels and names of all pods again".to_owned(),
             ),
-            GossipEvent::SharingChanged(SharingMode::RecordsFor(host)) => {
-                let cause = "its release cannot ask for labels, so every member is told of every pod, which costs much \
-                             traffic in a cluster of this size; upgrade it";
-                (Warn, "label-sharing", *host, cause.to_owned())
-            }
             GossipEvent::RoutesChanged => (Info, "routes-changed", NO_MEMBER, "the routes in use changed".to_owned()),
             _ => return tracing::debug!(?event, "gossip"),
         };

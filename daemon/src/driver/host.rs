@@ -19,7 +19,6 @@ use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
 use overlay_forwarder::wireguard::WireguardTunnel;
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::Catalogue;
-use overlay_services::edge::LegacyEdgeStore;
 use overlay_services::kubernetes::TableReceiver;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
@@ -97,16 +96,12 @@ impl DirectorHost for DriverParts {
         &self.kubernetes.receiver
     }
 
-    fn edge_book(&self) -> &Mutex<LegacyEdgeStore> {
-        &self.edge.legacy_store
-    }
-
     fn instances(&self) -> BTreeMap<String, Instance> {
         self.service_state.registry.published()
     }
 
-    fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
-        self.service_state.registry.definitions()
+    fn configured_services(&self) -> BTreeMap<String, TimedDefinition> {
+        self.service_state.registry.configured()
     }
 
     fn served(&self, catalogue: &Catalogue) -> BTreeSet<SocketAddr> {

@@ -16,13 +16,11 @@ use crate::health::problem_table::ProblemSource;
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kinds of entries that a host publishes: a label for metrics, their description, and what follows where they are missing.
-pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
-    (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay active"),
+pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 10] = [
     (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
     (RecordKind::DOTTED_NAMES, "dotted_names", "names of containers with dots", "they do not resolve"),
     (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),
     (RecordKind::SERVICES, "instances", "instances", "they get no connections"),
-    (RecordKind::DEFINITIONS, "definitions", "definitions of services", "the services lack their ports and settings"),
     (RecordKind::REISSUED, "certificates", "reissued certificates", "changed grants and permissions do not apply"),
     (RecordKind::EDGE_STANCES, "edge_stances", "edge addresses", "this host is not known as their announcer"),
     (
@@ -31,7 +29,6 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
         "containers with egress addresses",
         "their gateway drops their packets",
     ),
-    (RecordKind::EDGE_DEFINITIONS, "edge_definitions", "definitions of edge addresses", "they do not apply"),
     (
         RecordKind::MORE_LABELS,
         "more_labels",
@@ -39,7 +36,7 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
         "label rules deny such a container",
     ),
     (RecordKind::MORE_TAGS, "more_tags", "tags beyond an instance's first 700 bytes", "clients do not see them"),
-    (RecordKind::SITES, "sites", "definitions of sites", "proxies do not serve them"),
+    (RecordKind::SITES, "sites", "reports of proxies", "other hosts do not know their state"),
 ];
 
 /// Shows gossip's shortfalls as problems, and logs each new kind.
@@ -67,25 +64,6 @@ fn problems(found: &GossipShortfalls, name_of: impl Fn(HostId) -> String, now: I
                 .to_owned(),
         }
     });
-    // The cluster's policy has problems of its own for this.
-    let beyond: Vec<String> = found
-        .in_documents
-        .iter()
-        .filter(|kind| **kind != RecordKind::POLICY)
-        .map(|kind| {
-            let (subject, effect) = subject_and_effect(*kind);
-            format!("{subject} ({effect})")
-        })
-        .collect();
-    let too_old = (!found.too_old.is_empty() && !beyond.is_empty()).then(|| Problem {
-        code: ProblemCode::MemberTooOld.into(),
-        what: format!(
-            "only a part of what this host publishes reaches {}",
-            first_names(found.too_old.iter().map(|host| name_of(*host)))
-        ),
-        why: format!("releases before 0.3.0 have no space for some {}", beyond.join(", some ")),
-        next: "upgrade overlayd there".to_owned(),
-    });
     let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > DOCUMENT_TIMEOUT;
     let missing = found.missing.iter().find(is_overdue).map(|first| {
         let (subject, effect) = subject_and_effect(first.kind);
@@ -105,7 +83,7 @@ fn problems(found: &GossipShortfalls, name_of: impl Fn(HostId) -> String, now: I
             next,
         }
     });
-    full.chain(too_old).chain(missing).collect()
+    full.chain(missing).collect()
 }
 
 fn subject_and_effect(kind: RecordKind) -> (&'static str, &'static str) {
@@ -122,17 +100,14 @@ mod tests {
         let (now, host) = (Instant::now(), HostId([1; 16]));
         let found = GossipShortfalls {
             left_out: [(RecordKind::NAMES, 3)].into(),
-            in_documents: vec![RecordKind::NAMES],
-            too_old: vec![host],
             missing: vec![MissingDocument { owner: host, kind: RecordKind::SERVICES, since: now, has_room: true }],
         };
         let said = |at| problems(&found, |_| "h2".into(), at).into_iter().map(|it| it.what).collect::<Vec<_>>();
         let expected = [
             "3 names of containers do not reach other hosts, so they do not resolve there",
-            "only a part of what this host publishes reaches h2",
             "some instances of h2 have not arrived, so they get no connections here",
         ];
-        assert_eq!(said(now), expected[..2]);
+        assert_eq!(said(now), expected[..1]);
         assert_eq!(said(now + DOCUMENT_TIMEOUT * 2), expected);
     }
 }

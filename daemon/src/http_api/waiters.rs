@@ -89,7 +89,6 @@ mod tests {
             place: Default::default(),
             instances: services.iter().map(instance).collect(),
             definitions: BTreeMap::new(),
-            copies: Default::default(),
         };
         let before = view.load();
         let next = before.next(Arc::new(Catalogue::new(&[voice], &[], &before.catalogue)));

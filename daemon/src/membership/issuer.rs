@@ -33,7 +33,6 @@ use overlay_routing::membership::{
 };
 use overlay_wire::HostId;
 use overlay_wire::gossip::Record;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::reach::MAX_TOKENS;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{GrantAction, MemberRights, RegrantRequest, SignedCertificate, TokenId};
@@ -166,10 +165,6 @@ impl IssuerTask {
                 }
             }
             IssuerWork::Rights(work) => self.change_rights(work).await,
-            // The member asks again if the request is lost.
-            IssuerWork::Regrant(requester, request) if self.is_older(requester) => {
-                _ = self.member_state.older_regrants.send((requester, request))
-            }
             IssuerWork::Regrant(requester, request) => {
                 if let Err(error) = self.regrant(requester, request).await {
                     self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
@@ -182,11 +177,6 @@ impl IssuerTask {
                 let _ = done.send(self.handle_request(request).await);
             }
         }
-    }
-
-    /// Whether a member runs a release that does not store the grants which it asks for.
-    fn is_older(&self, host: HostId) -> bool {
-        self.gossip_view.view.load().member(host).is_some_and(|member| member.lacks(FEATURE_DEFINITIONS))
     }
 
     /// Publishes a new [`IssuerView`].
@@ -571,8 +561,7 @@ impl IssuerTask {
         helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));
         endpoints.truncate(MAX_ISSUER_ENDPOINTS - helpers.len());
         let mut names: Vec<_> = self.settings.config.load().own_names().cloned().collect();
-        // Older releases cannot read a token with names, so another member's configuration alone adds none, unless
-        // the token depends on that member.
+        // Another member's configuration alone adds no names, unless the token depends on that member.
         if !names.is_empty() || private_only(&endpoints).is_some() {
             names.extend(self.gossip_view.names_at(&helpers));
         }
@@ -617,11 +606,7 @@ impl IssuerTask {
             "no member answers: if this host was restored from a snapshot, it may give out a subnet that is in use"
                 .to_owned()
         });
-        let where_to_ask = if names.is_empty() {
-            private_only(&token.endpoints)
-        } else {
-            Some("a host with release 0.3.0 or older takes only the part of the token before `@`".to_owned())
-        };
+        let where_to_ask = private_only(&token.endpoints).filter(|_| names.is_empty());
         self.events.info("token-made", Some(&token.id.to_string()), format!("it admits {uses} hosts"));
         Ok(Response::Membership(MembershipResponse::Invitation(Invitation {
             token: SecretText::new(format!("{}{}", *token.to_text(), token_names::suffix(&names))),

@@ -8,7 +8,7 @@ use crate::process::errors::config_error;
 use crate::storage::{DEVICE_CONTACTS, TwoSlotFile};
 
 /// The state files with the cluster's definitions, which must not reach the next cluster.
-const CLUSTER_FILES: [&str; 3] = ["definitions", "edge", "sites"];
+const CLUSTER_FILES: [&str; 3] = ["definitions", crate::migration::EDGE_FILE, "sites"];
 
 /// Removes the saved membership and the settings that depend on it.
 ///

@@ -43,7 +43,7 @@ fn sanitize_name(machine: &str) -> String {
     name.trim_matches('-').to_owned()
 }
 
-/// Loads the host's identity, or generates one. An empty file counts as missing: earlier releases left one when the disk was full.
+/// Loads the host's identity, or generates one. An empty file counts as missing: a full disk may have left one.
 pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
     let refused = |error: secret::SecretFileError| {
         ApiError::new(

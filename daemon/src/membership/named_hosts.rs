@@ -7,13 +7,19 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_director::{ClusterView, privileged_hosts};
 
+use overlay_definitions::stored::StoredText as _;
+use overlay_wire::edge::EdgeDefinition;
+
 use crate::edge::EdgeState;
+use crate::process::clock::unix_ms;
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicyState;
+use crate::state::definitions::DefinitionState;
 use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct NamedHosts {
+    pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) policy_state: Arc<ClusterPolicyState>,
     pub(crate) settings: Arc<DaemonSettings>,
@@ -26,9 +32,11 @@ impl NamedHosts {
         let mut named = self.sites.plan.load().named_hosts.clone();
         let mut insert = |host: &str, place: String| named.entry(host.to_owned()).or_default().insert(place);
 
-        for (name, definition) in self.edge.legacy_store.lock().active() {
+        let store = self.definitions.current();
+        for key in EdgeDefinition::KINDS.iter().flat_map(|kind| store.of_kind(*kind)).map(|entry| entry.key()) {
+            let Some(definition) = EdgeDefinition::in_force(&store, key, unix_ms()) else { continue };
             for host in definition.hosts() {
-                insert(host, format!("the {} address of {name}", definition.purpose()));
+                insert(host, format!("the {} address of {}", definition.purpose(), key.name));
             }
         }
         // This also has the rules from Kubernetes.

@@ -70,7 +70,7 @@ pub(crate) struct SavedMembership {
     /// The cluster's policy: the active revision, any on trial, and those kept for rollback.
     #[serde(default)]
     pub(crate) cluster_policy: SavedPolicy,
-    /// Saved in a file of its own, because older releases refuse unknown fields here.
+    /// Saved in a file of its own.
     #[serde(skip)]
     pub(crate) stream: Option<SavedStream>,
     /// Counts this run's changes of the recovery key and its recoveries, so that a command can wait until its own is on disk.

@@ -9,9 +9,9 @@ use overlay_config::Config;
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::AuthorityView;
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::membership::{RegrantRequest, SignedCertificate};
+use overlay_wire::membership::SignedCertificate;
 use overlay_wire::{HostId, Prefix};
-use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use super::messages::{IssuerReply, RightsWork};
 use super::{IssuerView, IssuerWork, MembershipStore, issuer_state};
@@ -44,8 +44,6 @@ pub(crate) struct MembershipState {
     pub(crate) issuer_updates: watch::Sender<bool>,
     /// The queue of the issuer's task.
     pub(crate) work: mpsc::Sender<IssuerWork>,
-    /// Requests of older members to change a grant. The issuer passes them on, because they have to be stored too.
-    pub(crate) older_regrants: broadcast::Sender<(HostId, RegrantRequest)>,
     /// Held while this host promotes or demotes a member.
     pub(crate) rights_change: Mutex<()>,
     pub(crate) store: MembershipStore,

@@ -206,9 +206,11 @@ impl MembershipStore {
 
 fn decode(directory: &StateDir, loaded: &LoadedState) -> Result<SavedMembership, StateFileError> {
     let damaged = |why: String| StateFileError::Damaged { path: directory.path().join(MEMBERSHIP), why };
-    let saved: SavedMembership = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
+    let mut saved: SavedMembership =
+        serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
     if saved.certificate().is_none() {
         return Err(damaged("its certificate is none".to_owned()));
     }
+    crate::migration::drop_policy_notice(&mut saved.cluster_policy);
     Ok(saved)
 }

@@ -12,7 +12,6 @@ use overlay_director::HostKind;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_services::{Catalogue, DnsZone};
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{Health, Instance};
 
@@ -93,8 +92,6 @@ impl ContainerLister {
             "this daemon has just started, and is still hearing from it"
         } else if self.gossip_view.lacks_containers_of.load().contains(&member.host) {
             "some of its names or instances have not arrived yet"
-        } else if member.lacks(FEATURE_DOCUMENTS) {
-            "it runs a release before 0.3.0, which publishes only about 100 containers"
         } else if withholds_names {
             "Kubernetes nodes do not publish their pods in a large cluster; use kubectl"
         } else {

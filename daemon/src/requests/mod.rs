@@ -228,7 +228,7 @@ impl RequestDispatcher {
             Request::Definition(request) => self.definition_requests.handle(request).await,
             Request::Device(request) => self.device_requests.handle(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
-            Request::Edge(request) => self.edge_requests.handle(request).await,
+            Request::Edge(request) => Ok(self.edge_requests.handle(request)),
             Request::Site(request) => self.site_requests.site(request).await,
             Request::Proxy(request) => self.site_requests.proxy(request).await,
             Request::Mesh(request) => self.mesh_requests.mesh(request).await,

@@ -16,7 +16,6 @@ use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{
     CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
 };
-use overlay_definitions::older;
 use overlay_director::rules::{OverlayState, PolicyNames};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, Selector};
@@ -26,7 +25,7 @@ use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
 use crate::requests::done;
 use crate::requests::lookup::label_lookup;
-use crate::requests::policy::policy_notes::{older_hosts, unknown_projects};
+use crate::requests::policy::policy_notes::unknown_projects;
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -124,8 +123,6 @@ impl PolicyRequests {
             .chain(doubts.iter().map(ToString::to_string))
             .chain(unknown_projects(policy, &view.identities))
             .chain(policy_notes::mistyped_selectors(policy, &view.identities))
-            .chain(older_hosts(policy, &view.members))
-            .chain(older::unenforceable(policy, &view.members))
             .chain(without_dns)
             .chain(on_node)
             .collect()

@@ -15,6 +15,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
+use overlay_definitions::stored::{StoredText as _, edge_key};
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{CatalogueService, HostPresence, ServiceAuthor, ServiceMember};
 use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
@@ -25,6 +26,7 @@ use crate::discovery::services::{
     OwningEndpoint, RegistrationSource, RegistryActor, RegistryError, ServiceRegistry, ServiceState, UnnamedChecks,
 };
 use crate::health::events::EventLog;
+use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
@@ -223,8 +225,9 @@ impl ServiceRequests {
         };
         let to_author =
             |author: &ServiceAuthor| DefinitionAuthor { host: author.node.to_string(), at_ms: author.at_ms };
-        let public = match self.edge_requests.state.legacy_store.lock().get(EdgePurpose::Public, &service.name) {
-            Some(EdgeDefinition::Public(public)) => Some(public.clone()),
+        let key = edge_key(EdgePurpose::Public, &service.name);
+        let public = match EdgeDefinition::in_force(&self.edge_requests.writer.current(), &key, unix_ms()) {
+            Some(EdgeDefinition::Public(public)) => Some(public),
             _ => None,
         };
         ServiceInfo {

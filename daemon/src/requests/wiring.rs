@@ -190,7 +190,7 @@ impl RequestDispatcher {
         };
         let name_requests =
             handler! { DnsRequests: host_info, name_state, packet_path, plumbing, problem_table, settings };
-        let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
+        let named_hosts = handler! { NamedHosts: definitions, edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
             director, gossip_view, host_info, member_state, named_hosts, peer_table, settings, member_queries, writer
         };

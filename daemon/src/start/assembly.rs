@@ -26,7 +26,7 @@ use overlay_forwarder::underlay::route::route_to;
 use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_forwarder::worker::{WorkerHandle, WorkerPool};
 use overlay_plumbing::{PlumbingHandle, PlumbingStartMode};
-use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
+use overlay_routing::gossip::{DEFINING_RIGHT, Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
 use overlay_wire::definition::VersionAuthor;
@@ -55,6 +55,7 @@ use crate::kubernetes::{KubernetesState, LearnedFile, RestoredTables, TableFile}
 use crate::membership::NamedHosts;
 use crate::membership::{EphemeralWatch, IssuerTask, IssuerWork, SavedMembership};
 use crate::mesh::MeshState;
+use crate::migration::{self, MigratingHost};
 use crate::process::clock::unix_ms;
 use crate::process::errors::{internal, key_remedy, plumbing_error};
 use crate::requests::{MemberParts, RequestDispatcher};
@@ -181,16 +182,19 @@ pub(super) async fn assemble_member(
     ports.grow(&config, run.map_or(workers, |run| workers.min(run.workers.into())), &process.descriptors)?;
     let (queue, found) = (&ports.queues[0], ports.host_at_start);
 
-    // Clusters can share a name, and an older release leaves this file behind at `leave`. The next identity tells them apart.
+    // Clusters can share a name. The identity tells them apart, because a host gets a new one when it leaves.
     let cluster = cluster_id(&format!("{} {}", config.overlay.cluster, identity.host_id()));
     let author = VersionAuthor { host: identity.public().host_id(), name: config.node.name.clone() };
+    let rights = membership.as_ref().and_then(SavedMembership::certificate).map(|signed| signed.certificate.rights);
+    let may_define = rights.is_none_or(|rights| rights.contains(DEFINING_RIGHT));
+    let host = MigratingHost { cluster, author, may_define };
+    migration::run(process.store.directory(), &host, unix_ms()).map_err(|error| error.to_api())?;
     let definitions = DefinitionState::open(process.store.directory(), cluster).map_err(|error| error.to_api())?;
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = restore_policy(saved_policy, &definitions.current(), Instant::now());
     let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
-    let (sites, site_checkpoint) =
-        SiteState::open(process.store.directory(), &definitions, &author).map_err(|error| error.to_api())?;
+    let (sites, site_checkpoint) = SiteState::open(process.store.directory()).map_err(|error| error.to_api())?;
     let start_mode = match run {
         Some(run) => PlumbingStartMode::Held(run.edge_addresses.clone()),
         None => PlumbingStartMode::Reconcile(Box::new(remembered_host_policy(
@@ -236,7 +240,7 @@ pub(super) async fn assemble_member(
         mesh,
         sites,
         rule_names: RuleNames::open(process.store.directory()).map_err(|error| error.to_api())?,
-        edge: open_edge(process, &config, &identity, &definitions)?,
+        edge: EdgeState::default(),
         definitions,
         events,
         plumbing: plumbing.clone(),
@@ -360,16 +364,6 @@ fn open_registry(
     Ok(Arc::new(registry))
 }
 
-fn open_edge(
-    process: &ProcessState,
-    config: &Config,
-    identity: &IdentityKey,
-    definitions: &DefinitionState,
-) -> Result<EdgeState, ApiError> {
-    let host = VersionAuthor { host: identity.public().host_id(), name: config.node.name.clone() };
-    EdgeState::open(process.store.directory(), definitions, &host).map_err(|error| error.to_api())
-}
-
 /// The tables of Kubernetes that the last run saved, or none.
 fn restored_kubernetes(process: &ProcessState, host: HostId, events: &EventLog) -> KubernetesState {
     let restored = TableFile::new(process.store.directory(), host).load().unwrap_or_else(|error| {
@@ -488,6 +482,7 @@ fn issuer(
 ) -> Result<IssuerTask, ApiError> {
     Ok(IssuerTask {
         named_hosts: NamedHosts {
+            definitions: parts.definitions.clone(),
             edge: parts.edge.clone(),
             policy_state: parts.policy_state.clone(),
             settings: parts.settings.clone(),

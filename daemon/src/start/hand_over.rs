@@ -62,7 +62,7 @@ pub(super) async fn acquire_locks(
         match (error.code == Code::AlreadyRunning.name(), arrival, after_hand_over) {
             (true, ..) if found.is_some() => {}
             (true, LaunchMode::TakeOver, AfterHandOver::Exit) => {
-                let why = "it cannot hand over: its release is 0.2.0 or older, or it has another control socket";
+                let why = "it offers no hand-over beside this control socket";
                 return Err(ApiError { why: why.to_owned(), next: "stop it first".to_owned(), ..error });
             }
             (true, _, AfterHandOver::Linger) if !std::mem::replace(&mut has_waited, true) => {

@@ -170,8 +170,7 @@ async fn stop(process: &ProcessState, running: RunningMember, plumbing_thread: J
     }
     if has_left {
         parts.definitions.erase().await;
-        parts.edge.erase();
-        parts.service_state.registry.erase_definitions();
+        parts.service_state.registry.erase_removals();
         parts.sites.erase();
         parts.policy_state.names.erase();
         parts.mesh.erase();

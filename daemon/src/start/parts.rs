@@ -130,7 +130,6 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
             is_removed: Default::default(),
             issuer: Default::default(),
             issuer_updates: watch::Sender::new(false),
-            older_regrants: tokio::sync::broadcast::Sender::new(32),
             rights_change: Default::default(),
             work,
             store: process.store.clone(),

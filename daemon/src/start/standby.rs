@@ -500,7 +500,7 @@ impl RequestHandler for StandbyHandler {
                 if let Ok(registry) =
                     ServiceRegistry::open(self.store.directory(), self.events.clone(), std::time::Instant::now())
                 {
-                    registry.erase_definitions();
+                    registry.erase_removals();
                 }
 
                 clear_host(&config.paths.state_dir).await;

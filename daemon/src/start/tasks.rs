@@ -172,11 +172,7 @@ impl RunningMember {
             packet_path: parts.packet_path.clone(),
             settings: parts.settings.clone(),
         };
-        let grants = GrantReconciler {
-            events: events.clone(),
-            member_requests: backend.member_requests.clone(),
-            problem_table: table.clone(),
-        };
+        let grants = GrantReconciler { member_requests: backend.member_requests.clone(), problem_table: table.clone() };
         let saver = DefinitionSaver {
             definitions: parts.definitions.clone(),
             director: parts.director.clone(),

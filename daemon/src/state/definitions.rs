@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_routing::definitions::{DefinitionFileError, Definitions, ImportedVersion};
+use overlay_routing::definitions::{DefinitionFileError, Definitions};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::storage::{StateDir, StateFileError, TwoSlotFile};
+use crate::storage::{LoadedState, StateDir, StateFileError, TwoSlotFile};
 
-const FILE: &str = "definitions";
+pub(crate) const FILE: &str = "definitions";
 const TRIALS_FILE: &str = "trials";
-const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 2;
+const TRIALS_VERSION: u16 = 1;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionState {
@@ -30,9 +30,10 @@ pub(crate) struct DefinitionSnapshot {
 
 #[derive(Debug)]
 struct DefinitionFiles {
+    directory: Arc<StateDir>,
     /// `None` once the host has left its cluster.
     slots: Option<TwoSlotFile>,
-    /// The ends of the trials on this host. They have a file of their own, so that an older release still reads the other.
+    /// The ends of the trials on this host.
     trial_slots: TwoSlotFile,
     saved_trials: Vec<u8>,
     cluster: [u8; 32],
@@ -50,23 +51,14 @@ impl DefinitionState {
     /// When it is newer, damaged beyond repair, foreign or unreadable.
     pub(crate) fn open(directory: &Arc<StateDir>, cluster: [u8; 32]) -> Result<Self, StateFileError> {
         let (slots, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
-        let mut definitions = match loaded.map(|loaded| Definitions::decode(&loaded.payload, &cluster)) {
-            Some(Ok(definitions)) => definitions,
-            Some(Err(DefinitionFileError::Malformed(error))) => {
-                return Err(StateFileError::Damaged { path: directory.file(FILE), why: error.to_string() });
-            }
-            Some(Err(error @ DefinitionFileError::OtherCluster)) => {
-                tracing::warn!(cause = %error, "the saved definitions are not used");
-                Definitions::without_file()
-            }
-            None => Definitions::without_file(),
-        };
+        let mut definitions = decode(directory, loaded.as_ref(), &cluster)?;
 
-        let (trial_slots, loaded) = TwoSlotFile::open(directory, TRIALS_FILE, VERSION)?;
+        let (trial_slots, loaded) = TwoSlotFile::open(directory, TRIALS_FILE, TRIALS_VERSION)?;
         let saved_trials = loaded.map(|loaded| loaded.payload.to_vec()).unwrap_or_default();
         definitions.decode_trials(&saved_trials);
 
         let file = DefinitionFiles {
+            directory: Arc::clone(directory),
             slots: Some(slots),
             trial_slots,
             saved_trials,
@@ -81,11 +73,6 @@ impl DefinitionState {
 
     pub(crate) fn current(&self) -> Definitions {
         self.latest.borrow().definitions.clone()
-    }
-
-    /// Adds the definitions from a state file of an older release. Call it before gossip starts.
-    pub(crate) fn import(&self, imports: impl IntoIterator<Item = ImportedVersion>) {
-        self.latest.send_modify(|snapshot| snapshot.definitions.import(imports, unix_ms()));
     }
 
     pub(crate) async fn lock_file(&self) -> FileLock {
@@ -111,6 +98,9 @@ impl FileLock {
 
 impl DefinitionFiles {
     fn write(&mut self, definitions: Definitions) -> Result<(), StateFileError> {
+        // The definitions may be those of a migration that has not reached the disk yet.
+        self.directory.write_staged()?;
+
         let is_saved = self
             .contents
             .take()
@@ -127,5 +117,24 @@ impl DefinitionFiles {
 
         self.contents = Some(definitions);
         Ok(())
+    }
+}
+
+/// Reads the contents of the file. Those of another cluster count as none.
+pub(crate) fn decode(
+    directory: &StateDir,
+    loaded: Option<&LoadedState>,
+    cluster: &[u8; 32],
+) -> Result<Definitions, StateFileError> {
+    match loaded.map(|loaded| Definitions::decode(&loaded.payload, cluster)) {
+        Some(Ok(definitions)) => Ok(definitions),
+        Some(Err(DefinitionFileError::Malformed(error))) => {
+            Err(StateFileError::Damaged { path: directory.file(FILE), why: error.to_string() })
+        }
+        Some(Err(error @ DefinitionFileError::OtherCluster)) => {
+            tracing::warn!(cause = %error, "the saved definitions are not used");
+            Ok(Definitions::default())
+        }
+        None => Ok(Definitions::default()),
     }
 }

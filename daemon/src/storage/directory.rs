@@ -2,7 +2,11 @@
 //!
 //! The directory is opened once and checked: it belongs to the daemon's user and nobody else may write to it. Files are
 //! reached through that descriptor and never through links, so that nobody can put another file in their place.
+//!
+//! The migration *stages* its files: they are read as if they were written, and go to disk in their order before any of them changes
+//! again. So a host also runs on migrated state while its disk is full, or while its predecessor may still need the old files.
 
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -10,8 +14,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use overlay_config::durable::FileReplacement;
+use overlay_config::durable::{self, FileReplacement};
 use overlay_control::{ApiError, Code};
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use zeroize::Zeroizing;
 
@@ -128,6 +133,15 @@ fn recovery_advice(path: &Path) -> &'static str {
 pub struct StateDir {
     fd: OwnedFd,
     path: PathBuf,
+    staged: Mutex<VecDeque<StagedFile>>,
+}
+
+/// A file that is not on disk yet.
+#[derive(Debug)]
+struct StagedFile {
+    name: String,
+    /// `None` for a removal.
+    bytes: Option<Zeroizing<Vec<u8>>>,
 }
 
 impl StateDir {
@@ -149,7 +163,7 @@ impl StateDir {
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = rustix::fs::open(&target, flags, Mode::empty()).map_err(|error| failed(error.into()))?;
-        let directory = Self { fd, path: path.to_owned() };
+        let directory = Self { fd, path: path.to_owned(), staged: Mutex::default() };
         let file = File::from(directory.fd.try_clone().map_err(directory.io(""))?);
         let metadata = file.metadata().map_err(directory.io(""))?;
         check_owner(&target, &metadata)?;
@@ -177,6 +191,10 @@ impl StateDir {
     /// # Errors
     /// When it cannot be read, is a link or no regular file, is too large, or is not the daemon's own.
     pub(crate) fn read(&self, name: &str, most: u64) -> Result<Option<Zeroizing<Vec<u8>>>, StateFileError> {
+        if let Some(staged) = self.staged.lock().iter().find(|staged| staged.name == name) {
+            return Ok(staged.bytes.clone());
+        }
+
         // O_NONBLOCK keeps a FIFO from blocking the open; it does nothing for a regular file.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match openat(&self.fd, name, flags, Mode::empty()) {
@@ -214,6 +232,37 @@ impl StateDir {
         name: &str,
         fill: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), StateFileError> {
+        if self.staged.lock().iter().any(|staged| staged.name == name) {
+            self.write_staged()?;
+        }
+        self.write(name, fill)
+    }
+
+    /// Stages a file's new contents, or its removal.
+    pub(super) fn stage(&self, name: String, bytes: Option<Zeroizing<Vec<u8>>>) {
+        self.staged.lock().push_back(StagedFile { name, bytes });
+    }
+
+    /// Writes the staged files in their order.
+    ///
+    /// # Errors
+    /// When one cannot be written. It stays staged, with all that follow it.
+    pub(crate) fn write_staged(&self) -> Result<(), StateFileError> {
+        let mut staged = self.staged.lock();
+        while let Some(StagedFile { name, bytes }) = staged.front() {
+            match bytes {
+                Some(bytes) => self.write(name, |file| file.write_all(bytes))?,
+                None if durable::are_writes_forbidden() => {
+                    return Err(self.io(name)(io::Error::other("another daemon may still need it")));
+                }
+                None => self.unlink(name)?,
+            }
+            staged.pop_front();
+        }
+        Ok(())
+    }
+
+    fn write(&self, name: &str, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<(), StateFileError> {
         let temporary = format!("{name}.new");
         let file = FileReplacement {
             directory: self.fd.as_fd(),
@@ -229,6 +278,11 @@ impl StateDir {
     /// # Errors
     /// When the system refuses.
     pub fn remove(&self, name: &str) -> Result<(), StateFileError> {
+        self.staged.lock().retain(|staged| staged.name != name);
+        self.unlink(name)
+    }
+
+    fn unlink(&self, name: &str) -> Result<(), StateFileError> {
         match unlinkat(&self.fd, name, AtFlags::empty()) {
             Ok(()) | Err(rustix::io::Errno::NOENT) => fsync(&self.fd).map_err(|error| self.io(name)(error.into())),
             Err(error) => Err(self.io(name)(error.into())),

@@ -37,7 +37,7 @@ pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, Api
     let last = match directory.read(FILE, MAX_BYTES) {
         Ok(Some(bytes)) => parse(&directory.file(FILE), &String::from_utf8_lossy(&bytes))?,
         Ok(None) => 0,
-        // Earlier releases left its mode to the umask, so this must not stop a start.
+        // Its mode may have been left to the umask, so this must not stop a start.
         Err(error @ (StateFileError::Foreign { .. } | StateFileError::Writable { .. })) => {
             tracing::warn!(cause = %error, "the boot epoch is taken from the clock and rewritten");
             0

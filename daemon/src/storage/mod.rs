@@ -12,7 +12,7 @@ mod tests;
 
 /// The generation of all state files' formats. Raise it with the version of any of them: a successor then writes nothing while its
 /// predecessor, which could not read that, may still have to take the host back.
-pub const STATE_FORMATS: u16 = 1;
+pub const STATE_FORMATS: u16 = 2;
 /// The file with the last endpoints of this host's devices.
 pub(crate) const DEVICE_CONTACTS: &str = "devices.json";
 

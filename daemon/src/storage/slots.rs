@@ -25,10 +25,12 @@ const HASHED_HEAD_BYTES: usize = 22;
 const HEAD_BYTES: usize = HASHED_HEAD_BYTES + HASH_BYTES;
 /// The largest file read, in bytes: the definitions take at most 96 MiB.
 const MAX_BYTES: u64 = 128 << 20;
+/// The ends of all names that a state file uses. `a` is written first, so it is removed last and no older copy outlives it.
+const SUFFIXES: [&str; 4] = ["a.new", "b.new", "b", "a"];
 
 enum SlotContents {
     Absent,
-    Whole { generation: u64, payload: Zeroizing<Vec<u8>> },
+    Whole { generation: u64, version: u16, payload: Zeroizing<Vec<u8>> },
     Damaged(&'static str),
 }
 
@@ -37,6 +39,8 @@ enum SlotContents {
 pub struct LoadedState {
     /// The newest whole copy.
     pub payload: Zeroizing<Vec<u8>>,
+    /// The version of its format.
+    pub version: u16,
     /// The damage in the other copy, which is rewritten.
     pub damage: Option<String>,
 }
@@ -100,27 +104,27 @@ impl TwoSlotFile {
             _ => true,
         };
         let mut damage = Vec::new();
-        let mut newest: Option<(u64, Zeroizing<Vec<u8>>)> = None;
+        let mut newest: Option<(u64, u16, Zeroizing<Vec<u8>>)> = None;
         for (slot, letter) in [(first, 'a'), (second, 'b')] {
             match slot {
                 SlotContents::Absent => {}
                 SlotContents::Damaged(why) => damage.push(format!("{name}.{letter}: {why}")),
-                SlotContents::Whole { generation, payload } => {
-                    if newest.as_ref().is_none_or(|(newest, _)| generation > *newest) {
-                        newest = Some((generation, payload));
+                SlotContents::Whole { generation, version, payload } => {
+                    if newest.as_ref().is_none_or(|(newest, ..)| generation > *newest) {
+                        newest = Some((generation, version, payload));
                     }
                 }
             }
         }
         let why = damage.join("; ");
-        let Some((generation, payload)) = newest else {
+        let Some((generation, version, payload)) = newest else {
             if damage.is_empty() {
                 return Ok((slots, None, false));
             }
             return Err(StateFileError::Damaged { path: directory.file(name), why });
         };
         slots.generation = generation;
-        Ok((slots, Some(LoadedState { payload, damage: (!damage.is_empty()).then_some(why) }), behind))
+        Ok((slots, Some(LoadedState { payload, version, damage: (!damage.is_empty()).then_some(why) }), behind))
     }
 
     /// Saves new state durably in both slots.
@@ -137,6 +141,31 @@ impl TwoSlotFile {
         Ok(())
     }
 
+    /// [Stages](StateDir::write_staged) a file in a new version.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub(crate) fn stage(
+        directory: &Arc<StateDir>,
+        name: &'static str,
+        version: u16,
+        payload: &[u8],
+    ) -> Result<(), StateFileError> {
+        let (mut slots, ..) = Self::inspect(directory, name, version)?;
+        slots.generation += 1;
+        for letter in ["a", "b"] {
+            directory.stage(format!("{name}.{letter}"), Some(slots.encode(payload)));
+        }
+        Ok(())
+    }
+
+    /// Stages the removal of a file.
+    pub(crate) fn stage_removal(directory: &StateDir, name: &str) {
+        for suffix in SUFFIXES {
+            directory.stage(format!("{name}.{suffix}"), None);
+        }
+    }
+
     /// Removes both copies, and temporary files left by a crash.
     ///
     /// # Errors
@@ -147,7 +176,7 @@ impl TwoSlotFile {
 
     /// Like [`Self::erase`], for a file that is not open and may be damaged.
     pub(crate) fn remove(directory: &StateDir, name: &str) -> Result<(), StateFileError> {
-        ["a.new", "b.new", "a", "b"].iter().try_for_each(|letter| directory.remove(&format!("{name}.{letter}")))
+        SUFFIXES.iter().try_for_each(|suffix| directory.remove(&format!("{name}.{suffix}")))
     }
 
     fn encode(&self, payload: &[u8]) -> Zeroizing<Vec<u8>> {
@@ -190,6 +219,6 @@ impl TwoSlotFile {
             let path = self.directory.file(&name);
             return Err(StateFileError::Newer { path, version, known: self.version });
         }
-        Ok(SlotContents::Whole { generation: number(2..10), payload: Zeroizing::new(payload.to_vec()) })
+        Ok(SlotContents::Whole { generation: number(2..10), version, payload: Zeroizing::new(payload.to_vec()) })
     }
 }

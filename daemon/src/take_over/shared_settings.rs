@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 const FULL_CORES: usize = 4;
 /// A large one has a worker for every second core, which leaves the rest to its containers. Each worker has its own buffers.
 const MAX_DEFAULT_WORKERS: usize = 16;
-/// Names the release with which the host has become a member. Hosts from before 0.5.0 lack it, and keep that time's four workers.
+/// Names the release with which the host has become a member. A host without it keeps at most four workers.
 const JOINED_FILE: &str = "joined-with";
 
 /// Notes that this host has become a member now.

@@ -17,6 +17,7 @@ use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_forwarder::sibling::SiblingConnection;
 use overlay_forwarder::succession::{make_sessions, receive_from_predecessor};
 use overlay_wire::HostId;
+use overlay_wire::release::{OLDEST_RELEASE, UPGRADE_STEP, is_too_old};
 use tokio::task::spawn_blocking;
 
 use super::flows;
@@ -124,6 +125,16 @@ impl Predecessor {
             }
         })
         .await?;
+        if is_too_old(&offer.software) {
+            let why = format!("it runs {}, and a take-over needs {OLDEST_RELEASE} or later", offer.software);
+            return Err(ApiError::new(
+                Code::Unsupported,
+                "this host cannot be upgraded while it runs",
+                why,
+                UPGRADE_STEP,
+            ));
+        }
+
         let mut named =
             |needed| received.extract_if(.., |(name, _)| name == needed).map(|(_, fd)| fd).collect::<Vec<_>>();
         let (connections, sibling) = (named(CONNECTION), named(SIBLING).pop());

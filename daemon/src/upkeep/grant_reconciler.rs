@@ -1,6 +1,6 @@
 //! Keeps certificates and the stored grants in agreement.
 //!
-//! The task works on every host with the `policy` permission, so that it also drives issuers of an older release. It acts under the write
+//! The task works on every host with the `policy` permission. It acts under the write
 //! lock: it then has the newest versions, and no two hosts act at once.
 
 use std::collections::BTreeSet;
@@ -9,20 +9,16 @@ use std::time::Duration;
 
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
-use overlay_definitions::older;
-use overlay_director::definitions::ProposalReview;
 use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, GrantRemedy};
 use overlay_wire::HostId;
-use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
-use overlay_wire::membership::RegrantRequest;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::health::events::EventLog;
 use crate::health::problem_table::{ProblemSource, ProblemTable};
-use crate::membership::IssuerRequest;
-use crate::process::clock::{unix_ms, unix_now};
+use crate::process::clock::unix_ms;
 use crate::requests::MembershipRequests;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +31,6 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct GrantReconciler {
-    pub(crate) events: EventLog,
     pub(crate) member_requests: Arc<MembershipRequests>,
     pub(crate) problem_table: Arc<ProblemTable>,
 }
@@ -55,27 +50,17 @@ impl GrantBacklog {
     }
 }
 
-/// The versions that this host had written before its start.
-///
-/// If it has signed a later certificate against one of them before that start, it was running an older release.
-struct EarlierRuns {
-    ended_at: u64,
-    written: BTreeSet<VersionId>,
-}
-
 impl GrantReconciler {
     /// Runs until `stop` changes.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             _ = stop.changed() => {}
             () = self.watch_certificates() => {}
-            () = self.serve_older_members() => {}
         }
     }
 
     async fn watch_certificates(&self) {
         let requests = &self.member_requests;
-        let earlier = self.earlier_runs();
         let mut backlog = GrantBacklog::new(Vec::new());
         let mut latest = requests.writer.definitions.latest.subscribe();
 
@@ -102,7 +87,7 @@ impl GrantReconciler {
                 backlog = GrantBacklog::new(differences);
             } else if !differences.is_empty()
                 && Instant::now() >= backlog.retry_at
-                && let Err(error) = self.reconcile(&differences, &earlier).await
+                && let Err(error) = self.reconcile(&differences).await
             {
                 backlog.failure = Some(error);
                 backlog.retry_at = Instant::now() + RETRY_PAUSE;
@@ -111,19 +96,10 @@ impl GrantReconciler {
         }
     }
 
-    fn earlier_runs(&self) -> EarlierRuns {
-        let current = self.member_requests.writer.current();
-        let own = self.member_requests.host_info.id;
-        let written = current.of_kind(DefinitionKind::GRANT).filter(|entry| entry.version().author.host == own);
-        EarlierRuns { ended_at: unix_now(), written: written.map(|entry| entry.id()).collect() }
-    }
-
-    async fn reconcile(&self, seen: &[GrantDifference], earlier: &EarlierRuns) -> Result<(), ApiError> {
+    async fn reconcile(&self, seen: &[GrantDifference]) -> Result<(), ApiError> {
         let requests = &self.member_requests;
         let heard = requests.director.call(|reply| DirectorRequest::Membership(MembershipChange::Hear(reply))).await?;
-        let remedy = |difference: &GrantDifference| match difference
-            .remedy(self.signer(difference, &heard, earlier), unix_ms())
-        {
+        let remedy = |difference: &GrantDifference| match difference.remedy(self.signer(difference, &heard)) {
             GrantRemedy::Reissue if !requests.reaches_issuer() => GrantRemedy::Wait,
             remedy => remedy,
         };
@@ -142,16 +118,6 @@ impl GrantReconciler {
             return Ok(());
         }
 
-        if let Some(difference) = due.iter().find(|difference| remedy(difference) == GrantRemedy::Record) {
-            let RegrantRequest { member, prefix, .. } = difference.request;
-            let edits = table.record(member, prefix, &requests.certificate_of(member)?.grants);
-            requests.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await?;
-
-            let cause = "an issuer of an older release has changed it in the certificate";
-            self.events.info("grant-recorded", Some(&difference.version.key().name), cause);
-            return Ok(());
-        }
-
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let mut outcome = Ok(());
         for GrantDifference { request, .. } in due {
@@ -163,18 +129,15 @@ impl GrantReconciler {
         outcome
     }
 
-    fn signer(&self, difference: &GrantDifference, heard: &ClusterState, earlier: &EarlierRuns) -> CertificateSigner {
+    fn signer(&self, difference: &GrantDifference, heard: &ClusterState) -> CertificateSigner {
         let slot = difference.request.serial.slot();
         if heard.own.as_ref().is_some_and(|(_, own)| u16::from(own.slot) == slot) {
-            let knew_version =
-                difference.signed_at <= earlier.ended_at && earlier.written.contains(&difference.version.id());
-            return if knew_version { CertificateSigner::OlderRelease } else { CertificateSigner::Consulted };
+            return CertificateSigner::Consulted;
         }
 
         let view = self.member_requests.gossip_view.view.load();
         let issuer = heard.issuers.iter().find(|(_, issuer)| u16::from(issuer.slot) == slot);
         match issuer.and_then(|(host, _)| view.member(*host)) {
-            Some(member) if older::lacks_store(member) => CertificateSigner::OlderRelease,
             Some(member) if !member.state.is_reachable() => CertificateSigner::Unreachable,
             _ => CertificateSigner::Consulted,
         }
@@ -192,31 +155,6 @@ impl GrantReconciler {
             problems.extend(backlog.differences.iter().map(|difference| pending(difference.version.key(), &why)));
         }
         self.problem_table.set(ProblemSource::Grants, problems);
-    }
-
-    /// Carries out and stores the changes that members of an older release ask this issuer for.
-    async fn serve_older_members(&self) {
-        let mut queue = self.member_requests.member_state.older_regrants.subscribe();
-        loop {
-            // A member asks again if its request was pushed out of the queue.
-            if let Ok((requester, request)) = queue.recv().await
-                && let Err(error) = self.regrant_for(requester, request).await
-            {
-                self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
-            }
-        }
-    }
-
-    async fn regrant_for(&self, requester: HostId, request: RegrantRequest) -> Result<(), ApiError> {
-        let requests = &self.member_requests;
-        let transaction = requests.writer.begin().await?;
-        let earlier = requests.certificate_of(request.member)?;
-        if earlier.serial != request.serial {
-            return Ok(());
-        }
-
-        requests.ask_issuer(IssuerRequest::Regrant(requester, request)).await?;
-        requests.store_grant(transaction, request.member, request.prefix, &earlier).await.map(drop)
     }
 }
 

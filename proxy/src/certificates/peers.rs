@@ -24,7 +24,7 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use self::pinned::PinnedVerifier;
 use super::challenges::ChallengeResponse;
 use super::journal::OrderStage;
-use super::limits::{LimitScope, OrderLimit};
+use super::limits::OrderLimit;
 use super::store::CertificateStore;
 use crate::clock::unix_ms;
 use crate::socket::Socket;

@@ -301,7 +301,7 @@ impl RegistryEntry {
         while instance.check().is_err() {
             instance.checks.pop()?;
         }
-        // Earlier releases show Consul clients the checks, not the health, so the remaining checks must imply the same health.
+        // Consul clients see the checks, not the health, so the remaining checks must imply the same health.
         if instance.checks.iter().all(|check| check.health < instance.health) {
             match instance.checks.last_mut() {
                 Some(check) => check.health = instance.health,

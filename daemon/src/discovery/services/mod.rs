@@ -10,7 +10,7 @@ mod flow_file;
 mod flow_log;
 mod listener;
 mod probe;
-mod registry;
+pub(crate) mod registry;
 mod state;
 
 use std::sync::Arc;

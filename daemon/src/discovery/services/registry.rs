@@ -1,7 +1,7 @@
 //! This host's registry of instances and their checks. It is saved on disk, so a restart loses neither a registration nor the
 //! remaining time of a TTL check.
 //!
-//! Its file also dates the services of the configuration, and has a copy of the cluster's services for releases up to 0.3.0.
+//! Its file also dates the services of the configuration.
 
 mod attached;
 mod causes;
@@ -36,8 +36,8 @@ pub(crate) use home::OrphanedInstance;
 pub(crate) use host::UnreachableReason;
 pub(super) use runs::DueCheck;
 
-const FILE: &str = "services";
-const VERSION: u16 = 1;
+pub(crate) const FILE: &str = "services";
+pub(crate) const VERSION: u16 = 2;
 /// The key of the entry that holds the checks of the host. No instance has an empty id.
 const HOST: &str = "";
 /// The most instances of one host.
@@ -101,11 +101,8 @@ struct SavedRegistry {
     host: Option<SavedEntry>,
     /// The host's addresses on the overlay.
     addresses: Vec<IpAddr>,
-    definitions: BTreeMap<String, TimedDefinition>,
-    /// Definitions that are kept here for other hosts.
-    copies: BTreeSet<String>,
-    /// Definitions that came from the file when it was read last.
-    of_file: BTreeSet<String>,
+    /// The services of the configuration when it was read last, and those that have left it.
+    configured: BTreeMap<String, TimedDefinition>,
     maintenance: Option<String>,
     index: u64,
 }
@@ -117,9 +114,7 @@ struct RegistryState {
     addresses: Vec<IpAddr>,
     /// Entries that the change being saved has replaced or removed, for rollback. They too are removed with their containers.
     displaced: BTreeMap<String, RegistryEntry>,
-    definitions: BTreeMap<String, TimedDefinition>,
-    copies: BTreeSet<String>,
-    of_file: BTreeSet<String>,
+    configured: BTreeMap<String, TimedDefinition>,
     maintenance: Option<String>,
     index: u64,
 }
@@ -148,20 +143,11 @@ impl ServiceRegistry {
                 SavedRegistry::default()
             })
         });
-        let SavedRegistry { instances, host, addresses, definitions, copies, of_file, maintenance, index } = saved;
+        let SavedRegistry { instances, host, addresses, configured, maintenance, index } = saved;
         let entries = instances.into_iter().take(MAX_INSTANCES).chain(host);
         let entries =
             entries.map(|saved| (saved.registration.id.clone(), RegistryEntry::restore(saved, now))).collect();
-        let state = RegistryState {
-            entries,
-            addresses,
-            displaced: BTreeMap::new(),
-            definitions,
-            copies,
-            of_file,
-            maintenance,
-            index,
-        };
+        let state = RegistryState { entries, addresses, displaced: BTreeMap::new(), configured, maintenance, index };
         let changed = watch::Sender::new(0);
         Ok(Self {
             state: Mutex::new(state),
@@ -390,19 +376,10 @@ impl ServiceRegistry {
         }
     }
 
-    /// Replaces the result of [`Self::definitions`]. It is saved later.
-    pub(crate) fn set_definitions(&self, definitions: BTreeMap<String, TimedDefinition>, copies: BTreeSet<String>) {
-        let mut state = self.state.lock();
-        state.definitions = definitions;
-        state.copies = copies;
-        self.is_unsaved.store(true, Relaxed);
-    }
-
-    /// Removes the cluster's services from the file, so that they do not reach another cluster.
-    pub(crate) fn erase_definitions(&self) {
+    /// Forgets the services that have left the configuration, so that their removal does not reach another cluster.
+    pub(crate) fn erase_removals(&self) {
         let erased = self.change(|state| {
-            state.definitions.retain(|name, _| state.of_file.contains(name));
-            state.copies.clear();
+            state.configured.retain(|_, version| version.definition.is_some());
             Ok(())
         });
         if let Err(error) = erased {
@@ -446,11 +423,10 @@ impl ServiceRegistry {
         state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
     }
 
-    /// The service definitions in the file, and the names of those that were written on other hosts.
+    /// The services of the configuration and those that have left it, each with the time of its last change.
     #[must_use]
-    pub fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
-        let state = self.state.lock();
-        (state.definitions.clone(), state.copies.clone())
+    pub fn configured(&self) -> BTreeMap<String, TimedDefinition> {
+        self.state.lock().configured.clone()
     }
 
     /// All registrations with their origins.
@@ -538,34 +514,22 @@ impl RegistryState {
             let entry = RegistryEntry::new(instance.clone(), RegistrationSource::File, before, now);
             self.entries.insert(instance.id.clone(), entry);
         }
-        let before = std::mem::take(&mut self.of_file);
-        let gone = before.iter().filter(|name| !services.definitions.contains_key(*name));
-        for name in gone {
-            let at_ms = self.next_timestamp(name, heard, now_ms);
-            self.define(name, TimedDefinition { at_ms, definition: None });
-        }
-        for (name, definition) in &services.definitions {
-            let known = self.definitions.get(name).and_then(|timed| timed.definition.as_ref());
+
+        self.configured.retain(|_, version| !version.is_expired(now_ms));
+        let names: BTreeSet<String> = self.configured.keys().chain(services.definitions.keys()).cloned().collect();
+        for name in names {
+            let definition = services.definitions.get(&name).cloned();
+            let known = self.configured.get(&name);
             // An unchanged definition keeps its timestamp, so that a restart overrides no other host.
-            if known != Some(definition) || !before.contains(name) {
-                let at_ms = self.next_timestamp(name, heard, now_ms);
-                self.define(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
+            if known.is_some_and(|known| known.definition == definition) {
+                continue;
             }
-            self.copies.remove(name);
-            self.of_file.insert(name.clone());
+
+            // The new one must exceed the local one too, because `heard` is empty at the start.
+            let newest_ms = known.map_or(0, |known| known.at_ms).max(heard.said_at(&name));
+            let at_ms = next_definition_time(newest_ms, now_ms);
+            self.configured.insert(name, TimedDefinition { at_ms, definition });
         }
-    }
-
-    /// Sets this host's own definition, replacing any copy kept for other hosts.
-    fn define(&mut self, name: &str, timed: TimedDefinition) {
-        self.copies.remove(name);
-        self.definitions.insert(name.to_owned(), timed);
-    }
-
-    /// The timestamp for a new definition. It must exceed the local one too, because `heard` is empty at the start.
-    fn next_timestamp(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
-        let local = self.definitions.get(name).map_or(0, |timed| timed.at_ms);
-        next_definition_time(local.max(heard.said_at(name)), now_ms)
     }
 }
 
@@ -662,9 +626,7 @@ fn save(state: &RegistryState, now: Instant) -> SavedRegistry {
         instances: state.instances().map(|(_, entry)| entry.save(now)).collect(),
         host: state.entries.get(HOST).map(|entry| entry.save(now)),
         addresses: state.addresses.clone(),
-        definitions: state.definitions.clone(),
-        copies: state.copies.clone(),
-        of_file: state.of_file.clone(),
+        configured: state.configured.clone(),
         maintenance: state.maintenance.clone(),
         index: state.index,
     }

@@ -1,6 +1,6 @@
 //! The DNS names in `node.endpoints`, by which a host is found again after its address has changed.
 //!
-//! A host publishes both its names and their addresses. The addresses serve older releases and members without a resolver.
+//! A host publishes both its names and their addresses. The addresses serve members without a resolver.
 //! A member that has lost its direct path resolves the names itself, because the new addresses may have no way to reach it.
 
 use std::collections::BTreeMap;

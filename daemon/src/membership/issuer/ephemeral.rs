@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
-use overlay_definitions::older;
 use overlay_routing::gossip::{AbsenceTracker, MemberView, OverdueMembers};
 use overlay_wire::HostId;
 use tokio::sync::oneshot;
@@ -112,22 +111,16 @@ impl IssuerTask {
     }
 
     fn check_removal(&self) -> Result<(), ApiError> {
-        let refusal = |why: String, next: &str| Err(ApiError::new(Code::Conflict, "no host was removed", why, next));
         if let Some(twin) = self.issuer_with_newest_key()?.twin() {
             let name = self.gossip_view.name_of(twin, &self.peer_table);
-            return refusal(
+            return Err(ApiError::new(
+                Code::Conflict,
+                "no host was removed",
                 format!("{name} gives out the same serial numbers as this issuer"),
                 "remove one of the two issuers",
-            );
+            ));
         }
 
-        let view = self.gossip_view.view.load();
-        let older =
-            first_names(view.members.iter().filter(|member| older::is_before_0_5(member)).map(|member| &member.name));
-        if older.is_empty() {
-            Ok(())
-        } else {
-            refusal(format!("the release of {older} would keep them as members"), "upgrade those hosts")
-        }
+        Ok(())
     }
 }

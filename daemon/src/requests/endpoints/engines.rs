@@ -152,7 +152,7 @@ fn silent_plugin() -> Problem {
     Problem {
         code: ProblemCode::DockerDns.into(),
         what: "Docker's containers may fail to resolve names on other hosts".to_owned(),
-        why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
+        why: "the Docker plugin, which takes their queries, is not running".to_owned(),
         next: "run `systemctl restart overlay-docker`".to_owned(),
     }
 }

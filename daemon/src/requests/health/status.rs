@@ -16,7 +16,7 @@ use overlay_control::api::{
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::ProblemScope;
 use overlay_dataplane::EngineCounters;
-use overlay_definitions::{older, trial};
+use overlay_definitions::trial;
 use overlay_director::PeerTable;
 use overlay_forwarder::device::OffloadMode;
 use overlay_forwarder::peers::TunnelPeerKind;
@@ -198,7 +198,7 @@ impl StatusReport {
         let store = self.member_requests.writer.current();
         let now_ms = crate::process::clock::unix_ms();
         let plan = self.sites.plan.load();
-        let of_definitions = [trial::warning(&store, now_ms), older::meaning::warning(&store, now_ms)];
+        let of_definitions = [trial::warning(&store, now_ms)];
         self.member_requests
             .sole_administrator_warning()
             .into_iter()

@@ -8,7 +8,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::definition::HostDefinition;
 use overlay_definitions::hosts::{self, HostDefinitions};
 use overlay_definitions::proposal::{Proposal, ProposalReview};
-use overlay_definitions::{Definition, DefinitionId, DefinitionKind, older};
+use overlay_definitions::{Definition, DefinitionId, DefinitionKind};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::membership::MemberRights;
 
@@ -20,14 +20,6 @@ use crate::requests::writing::{AreaFuture, DefinitionArea};
 #[derive(Debug)]
 pub(crate) struct HostArea {
     pub(crate) member_requests: Arc<MembershipRequests>,
-}
-
-impl HostArea {
-    /// Names the members that could not apply a file with hosts.
-    fn older_members(&self) -> String {
-        let view = self.member_requests.gossip_view.view.load();
-        first_names(view.members.iter().filter(|member| older::is_before_0_5(member)).map(|member| &member.name))
-    }
 }
 
 impl DefinitionArea for HostArea {
@@ -60,18 +52,10 @@ impl DefinitionArea for HostArea {
     fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<DefinitionId, String> {
         let members = self.member_requests.hosts();
         let mut all = hosts::awaited(current, &members, now_ms);
-        if self.older_members().is_empty() {
-            all.extend(members);
-        }
+        all.extend(members);
         all.into_iter()
             .map(|(name, host)| (DefinitionId::new(DefinitionKind::HOST, name), Definition::Host(host).to_text()))
             .collect()
-    }
-
-    fn export_notes(&self, _current: &Definitions, _now_ms: u64) -> Vec<String> {
-        let older = self.older_members();
-        let note = format!("the members' subnets and labels are left out, because {older} could not read them");
-        Vec::from_iter((!older.is_empty()).then_some(note))
     }
 }
 

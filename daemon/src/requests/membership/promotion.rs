@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use overlay_control::api::{CertificateInfo, Problem, PromotionKind, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
-use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::membership::{Certificate, MemberRights};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -70,8 +68,7 @@ impl MembershipRequests {
         let mut notes = vec![format!("{name} cannot change the cluster")];
         let mut blocks = Vec::new();
         if held.rights.contains(MemberRights::ISSUER) {
-            let next = format!("start or upgrade it; if it is gone, run `overlayctl node rm {name}`");
-            self.check_release(host, name, &next)?;
+            let next = format!("start it; if it is gone, run `overlayctl node rm {name}`");
             blocks = self.ask_member(host, name, &MemberQuery::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
@@ -99,22 +96,18 @@ impl MembershipRequests {
 
         let promote = if *sole == own {
             let candidates = view.members.iter().filter(|member| member.authority.certificate().is_some());
-            let best =
-                candidates.min_by_key(|member| (!member.state.is_reachable(), is_older(member), &member.name))?;
-            let option = if is_older(best) { " --policy-only" } else { "" };
-            format!("overlayctl node promote {}{option}", best.name)
+            let best = candidates.min_by_key(|member| (!member.state.is_reachable(), &member.name))?;
+            format!("overlayctl node promote {}", best.name)
         } else {
             format!("overlayctl node promote {}", own.certificate.name)
         };
 
         let name = &sole.certificate.name;
-        let needs_upgrade = view.members.iter().any(|member| member.name == *name && is_older(member));
-        let first = if needs_upgrade { format!("upgrade {name}, then ") } else { String::new() };
         Some(Problem {
             code: ProblemCode::OneAdministrator.into(),
             what: format!("only {name} can change the cluster"),
             why: "while it is down, nobody can change definitions, or admit and remove hosts".to_owned(),
-            next: format!("{first}run `{promote}` on {name}, or name another host that you trust as much"),
+            next: format!("run `{promote}` on {name}, or name another host that you trust as much"),
         })
     }
 
@@ -145,24 +138,15 @@ impl MembershipRequests {
     }
 
     async fn send_authority(&self, host: HostId, name: &str) -> Result<(), ApiError> {
-        let policy_only = format!("run `overlayctl node promote {name} --policy-only`");
         if self.is_node() {
+            let policy_only = format!("run `overlayctl node promote {name} --policy-only`");
             return Err(ApiError { next: policy_only, ..issuer_state::kept_in_secret() });
         }
-        self.check_release(host, name, &format!("upgrade it, use `overlayctl ca import` there, or {policy_only}"))?;
 
         for chunk in self.member_state.change_rights(|reply| RightsWork::Split(host, reply)).await? {
             self.ask_member::<()>(host, name, &MemberQuery::AcceptAuthority(chunk), "run the command again").await?;
         }
         Ok(())
-    }
-
-    fn check_release(&self, host: HostId, name: &str, next: &str) -> Result<(), ApiError> {
-        if !self.gossip_view.view.load().member(host).is_some_and(is_older) {
-            return Ok(());
-        }
-        let what = format!("{name} cannot take or give up the authority's key on request");
-        Err(ApiError::new(Code::Conflict, what, "it runs a release before 0.4.0", next))
     }
 
     /// Repeats a query until the member answers. `next` is the advice if it does not.
@@ -207,8 +191,4 @@ impl MembershipRequests {
         }
         Ok(Some(format!("{name} has not taken its new certificate yet; the other members go by it already")))
     }
-}
-
-fn is_older(member: &MemberView) -> bool {
-    member.lacks(FEATURE_DEFINITIONS)
 }

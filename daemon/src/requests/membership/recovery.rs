@@ -14,7 +14,6 @@ use overlay_routing::gossip::PastMember;
 use overlay_routing::membership::{CaKey, Issuer, RecoveryKey, RecoveryPlan};
 use overlay_wire::HostId;
 use overlay_wire::codec::Reader;
-use overlay_wire::gossip::body::FEATURE_RECOVERY;
 use overlay_wire::gossip::{Grant, Record};
 use overlay_wire::membership::{CaId, MemberRights};
 use zeroize::Zeroizing;
@@ -68,11 +67,7 @@ impl MembershipRequests {
             return Err(not_signed());
         }
 
-        let members = self.gossip_view.view.load();
-        let older: Vec<&String> =
-            members.members.iter().filter(|member| member.lacks(FEATURE_RECOVERY)).map(|member| &member.name).collect();
-        let note = format!("a release before 0.6.0 cannot follow a recovery; upgrade {}", first_names(&older));
-        Ok(done(true, Vec::from_iter((!older.is_empty()).then_some(note))))
+        Ok(done(true, Vec::new()))
     }
 
     pub(super) async fn recover(&self, request: RecoverRequest) -> Result<Response, ApiError> {
@@ -113,14 +108,6 @@ impl MembershipRequests {
             }
         }
 
-        let older: Vec<&String> =
-            hosts.iter().filter(|host| host.kept && host.too_old).map(|host| &host.name).collect();
-        if let Some(key) = self.member_state.authority.load().recovery_key.filter(|_| !older.is_empty()) {
-            notes.push(format!(
-                "a release before 0.6.0 cannot follow, and goes on trusting the old key: upgrade {}, and run `overlayctl ca pin {key}` there",
-                first_names(older)
-            ));
-        }
         Ok(Response::Membership(MembershipResponse::Recovery(RecoveryReport { hosts, notes })))
     }
 
@@ -220,7 +207,7 @@ impl MembershipRequests {
             };
             let answering: BTreeSet<HostId> =
                 members.iter().filter(|member| member.state.is_reachable()).map(|member| member.host).collect();
-            let expected = hosts.iter().filter(|host| host.kept && !host.too_old && host.id != self.host_info.id);
+            let expected = hosts.iter().filter(|host| host.kept && host.id != self.host_info.id);
             let silent: Vec<&String> =
                 expected.filter(|host| !answering.contains(&host.id)).map(|host| &host.name).collect();
             if silent.is_empty() || tokio::time::Instant::now() >= deadline {
@@ -241,7 +228,7 @@ fn describe(member: &PastMember, plan: &RecoveryPlan) -> RecoveryHost {
         was_issuer: certificate.rights.contains(MemberRights::ISSUER),
         admitted: member.admitted_at.map(timestamp),
         cut_off: member.cut_off_at.map(timestamp),
-        too_old: member.contact.features != 0 && member.contact.features & FEATURE_RECOVERY == 0,
+        too_old: false,
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::{PeerKind as ShownKind, PeerStatus, PingProgress};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::TunnelPeerKind;
@@ -11,7 +12,6 @@ use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
-use getrandom::SysRng;
 use rand_core::{Rng as _, UnwrapErr};
 use tokio::sync::{mpsc, oneshot};
 

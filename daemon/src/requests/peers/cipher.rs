@@ -45,7 +45,7 @@ fn describe(has_instructions: bool, unasked: Vec<&str>, unanswered: Vec<&str>) -
         let why = "no key is confirmed yet; if that lasts, something on the path passes only WireGuard's own packets";
         (first_names(unanswered), why, "let the overlay's UDP port pass whatever its datagrams contain")
     } else if !unasked.is_empty() {
-        let why = "the other end does not ask for AES, has no AES instructions, or runs an older release";
+        let why = "the other end does not ask for AES, or has no AES instructions";
         (
             first_names(unasked),
             why,

@@ -8,7 +8,7 @@ use overlay_control::{ProblemCode, first_names};
 use overlay_director::ClusterView;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_routing::gossip::{IndirectPath, MemberView};
-use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
 
 use crate::health::doctor::{NoPath, NoPathCause};
 use crate::requests::peers::no_path::{self, OwnSide};
@@ -43,17 +43,10 @@ pub(crate) fn no_direct_path(gossip_view: &GossipView, config: &Config, member: 
 /// Says why no relay or stream reaches a member either.
 pub(crate) fn no_indirect_path(gossip_view: &GossipView, config: &Config, member: &MemberView) -> String {
     let (view, name) = (gossip_view.view.load(), &member.name);
-    let is_old =
-        |it: &&MemberView| it.state.is_reachable() && it.host != member.host && it.lacks(FEATURE_INDIRECT_PATHS);
-    let old: Vec<&str> = view.members.iter().filter(is_old).map(|it| it.name.as_str()).collect();
-    if member.lacks(FEATURE_INDIRECT_PATHS) {
-        format!("or upgrade {name}, whose release cannot use relays")
-    } else if !config.relay.uses {
+    if !config.relay.uses {
         "or allow a relay: relay.use is off on this host".to_owned()
     } else if member.lacks(FEATURE_USES_RELAYS) {
         format!("or allow a relay: relay.use is off on {name}")
-    } else if !old.is_empty() {
-        format!("or upgrade a member that reaches both, so that it can relay: {}", first_names(old))
     } else if view.has_relay {
         "no relay reaches both hosts; one with a public address would".to_owned()
     } else if config.relay.label.is_empty() {

@@ -172,6 +172,7 @@ mod tests {
             plain: PlainStatus::Unknown,
             plain_heard: PlainStatus::Unknown,
             host_record: None,
+            refused_release: None,
             authority: MemberAuthority::Static,
             standing: CertificateStatus::Full,
         }

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use getrandom::SysRng;
 use overlay_control::api::{PingProgress, Response};
 use overlay_control::{ApiError, Code};
 use overlay_director::host_addresses;
 use overlay_forwarder::probe;
 use overlay_routing::ownership::PrefixOwner;
-use getrandom::SysRng;
 use rand_core::{Rng as _, UnwrapErr};
 
 use crate::requests::not_found;

@@ -6,6 +6,7 @@ use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{DownReason, MemberAuthority, MemberState, MemberView};
+use overlay_wire::release::{OLDEST_RELEASE, UPGRADE_STEP};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use crate::health::doctor::NoPath;
@@ -30,6 +31,15 @@ pub(crate) fn of_member(
     asked: Encapsulation,
     here: LocalContext<'_>,
 ) -> Vec<Problem> {
+    if let Some(release) = &member.refused_release {
+        return vec![Problem {
+            code: ProblemCode::MemberTooOld.into(),
+            what: format!("{} runs {release}, so this host exchanges nothing with it", member.name),
+            why: format!("a release before {OLDEST_RELEASE} would miss rules and guards"),
+            next: format!("on {}, {UPGRADE_STEP}", member.name),
+        }];
+    }
+
     let mut problems = Vec::new();
     let LocalContext { gossip_view, config, is_trusted } = here;
     let port = config.overlay.listen_port;

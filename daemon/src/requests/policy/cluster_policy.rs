@@ -11,7 +11,6 @@ use overlay_control::api::{
     PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts, Problem, PublishedRevision, Response, ShadowPolicy,
 };
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict};
 use overlay_director::{
     ClockReading, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
@@ -37,7 +36,7 @@ use crate::state::settings::DaemonSettings;
 
 /// The shortest trial. It leaves time to type and deliver a confirmation.
 const MIN_TRIAL_SECS: u32 = 5;
-/// The time after which a reachable host should have a revision. The largest takes some 20 s to reach an older release.
+/// The time after which a reachable host should have a revision.
 const SPREAD_TIME: Duration = Duration::from_secs(30);
 /// The longest that a change waits for this host's kernel.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -143,12 +142,6 @@ impl ClusterPolicyRequests {
             ));
         }
         Ok(())
-    }
-
-    /// Refuses a policy that a member is too old to enforce.
-    fn check_members(&self, policy: &PolicySet) -> Result<(), ApiError> {
-        let Some(why) = older::unenforceable(policy, &self.gossip_view.view.load().members) else { return Ok(()) };
-        Err(ApiError::new(Code::Unsupported, "nothing was changed", why, "upgrade or remove these hosts first"))
     }
 
     async fn apply(&self, text: String, confirm_s: Option<u32>) -> Result<Response, ApiError> {
@@ -402,9 +395,7 @@ impl DefinitionArea for ClusterPolicyRequests {
             }
 
             let key = stored::key();
-            let text = proposal.changes.get(&key).and_then(Option::as_deref).filter(|_| !review.edits.is_empty());
-            let file = text.and_then(|text| text.parse::<PolicyFile>().ok());
-            match self.check_role().and_then(|()| file.map_or(Ok(()), |file| self.check_members(&file.policy))) {
+            match self.check_role() {
                 Ok(()) => review.notes.extend(self.rule_notes(proposal)),
                 Err(error) => review.refuse(&key, None, error),
             }

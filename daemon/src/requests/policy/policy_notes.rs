@@ -4,22 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use overlay_control::first_names;
 use overlay_routing::address_labels::AddressLabels;
-use overlay_routing::gossip::MemberView;
-use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector, project};
-
-/// Names the members whose release rejects whole connections in place of some requests.
-pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
-    let is_audited =
-        policy.rules.iter().filter(|rule| rule.options.http.is_some()).map(|rule| rule.options.audit).min()?;
-    let older = first_names(members.iter().filter(|member| member.lacks(FEATURE_MESH)).map(|member| &member.name));
-    let when = if is_audited { " once `audit` is taken out" } else { "" };
-    (!older.is_empty()).then(|| {
-        format!(
-            "{older} will refuse every connection that a rule with `http` covers{when}; upgrade to 0.3.0 or later first"
-        )
-    })
-}
 
 /// Warns of the projects and their services that no container has. They may be misspelled, or only stopped.
 pub(crate) fn unknown_projects(policy: &PolicySet, identities: &AddressLabels) -> Vec<String> {

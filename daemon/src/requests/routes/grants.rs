@@ -16,7 +16,6 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::membership::{GrantRefusal, GrantTable, TakenRanges, grants_after};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimRefusal, RouteClaim};
-use overlay_wire::gossip::body::FEATURE_SHARING;
 use overlay_wire::membership::{Certificate, GrantAction, MemberRights, RegrantRequest};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
@@ -123,10 +122,6 @@ impl MembershipRequests {
                 return Ok(attempt > 0);
             }
 
-            if action == GrantAction::Give {
-                let others = self.other_gateways(member, prefix).into_iter().map(|(host, _)| host);
-                self.check_gateways(prefix, &others.chain([member]).collect::<Vec<_>>())?;
-            }
             if attempt < ATTEMPTS.0 {
                 self.request(RegrantRequest { member, serial: held.serial, prefix, action }, attempt).await?;
             }
@@ -186,26 +181,6 @@ impl MembershipRequests {
         let mut owners = self.active_certificates();
         owners.retain(|(host, held)| *host != member && held.grants.iter().any(|grant| grant.prefix() == prefix));
         owners.into_iter().map(|(host, held)| (host, held.name)).collect()
-    }
-
-    /// Refuses a second gateway if one of the gateways has an older release, which would give the network up.
-    fn check_gateways(&self, prefix: Prefix, gateways: &[HostId]) -> Result<(), ApiError> {
-        if gateways.len() < 2 {
-            return Ok(());
-        }
-
-        let view = self.gossip_view.view.load();
-        let Some(old) =
-            view.members.iter().find(|member| gateways.contains(&member.host) && member.lacks(FEATURE_SHARING))
-        else {
-            return Ok(());
-        };
-        Err(ApiError::new(
-            Code::Conflict,
-            format!("{prefix} cannot have a second gateway yet"),
-            format!("{} runs a release before 0.3.0", old.name),
-            "upgrade overlayd there",
-        ))
     }
 
     fn may_grant(&self) -> Result<(), ApiError> {

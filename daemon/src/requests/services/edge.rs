@@ -6,22 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::ApiError;
-use overlay_control::api::{
-    BaseVersion, ChangeSet, ChangeSource, DefinitionChange, Done, EdgeAddress, EdgeReport, EdgeRequest, LocalEdgeRole,
-    Response,
-};
-use overlay_director::definitions::{Proposal, ProposalReview, no_right};
-use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
+use overlay_control::api::{ChangeSource, EdgeAddress, EdgeReport, EdgeRequest, LocalEdgeRole, Response};
+use overlay_director::definitions::{Proposal, ProposalReview};
+use overlay_director::{EdgeReviewer, StoredText as _};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
-use overlay_wire::edge::{EdgeDefinition, EdgePurpose};
+use overlay_wire::edge::EdgeDefinition;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::process::clock::unix_ms;
 use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
-use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::DaemonSettings;
 
@@ -40,29 +36,8 @@ pub(crate) struct EdgeRequests {
 }
 
 impl EdgeRequests {
-    pub(crate) async fn handle(&self, request: EdgeRequest) -> Result<Response, ApiError> {
-        match request {
-            EdgeRequest::List => Ok(Response::Edge(EdgeReport::clone(&self.state.report.load()))),
-            EdgeRequest::Define { name, definition } => {
-                let mut answer = self.write(edge_key(definition.purpose(), &name), Some(definition.to_text())).await?;
-                if !answer.changed {
-                    answer.notes = self.await_election(definition.addresses()).await;
-                }
-                Ok(done(answer.changed, answer.notes))
-            }
-            EdgeRequest::Remove { purpose, name } => {
-                let answer = self.write(edge_key(purpose, &name), None).await?;
-                if !answer.changed && purpose == EdgePurpose::Egress {
-                    let why =
-                        "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress";
-                    return Err(ApiError {
-                        why: why.to_owned(),
-                        ..not_found("egress rule", &name, "overlayctl egress list")
-                    });
-                }
-                Ok(done(answer.changed, answer.notes))
-            }
-        }
+    pub(crate) fn handle(&self, EdgeRequest::List: EdgeRequest) -> Response {
+        Response::Edge(EdgeReport::clone(&self.state.report.load()))
     }
 
     /// Checks a valid definition against the cluster's other addresses after a proposal. A proxy goes by its `address_user`.
@@ -73,23 +48,6 @@ impl EdgeRequests {
         definition: &EdgeDefinition,
     ) -> Result<(), ApiError> {
         self.with_reviewer(proposal, |reviewer| reviewer.check_addresses(name, definition))
-    }
-
-    /// Writes a definition or a removal. Only an actual change needs the permission.
-    async fn write(&self, key: DefinitionId, text: Option<String>) -> Result<Done, ApiError> {
-        let request =
-            ChangeSet { changes: vec![DefinitionChange { key, base: BaseVersion::Any, text }], ..ChangeSet::default() };
-        if self.writer.has_right() {
-            return self.writer.write(&[self], request).await?.into_done();
-        }
-
-        let ProposalReview { edits, faults, notes } =
-            DefinitionWriter::review(&[self], &self.writer.current(), request).await?;
-        match faults.into_iter().next() {
-            Some(fault) => Err(fault.error),
-            None if edits.is_empty() => Ok(Done { changed: false, notes }),
-            None => Err(no_right()),
-        }
     }
 
     fn with_reviewer<T>(&self, proposal: &Proposal, check: impl FnOnce(EdgeReviewer<'_>) -> T) -> T {

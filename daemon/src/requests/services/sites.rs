@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_control::api::{PROXY_NAME, ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
+use overlay_control::api::{PROXY_NAME, ProxyRequest, ProxyTables, Response, SiteRequest};
 use overlay_control::{ApiError, Code};
 use overlay_definitions::definition::key_named;
-use overlay_definitions::older::meaning;
+use overlay_definitions::imported;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
-use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict, no_right};
+use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict};
 use overlay_director::sites::{self, GossipInputs, SiteContext, SiteInputs, SitePlanner, trusted_servers};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
@@ -87,7 +87,7 @@ impl DefinitionArea for SiteRequests {
     }
 
     fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {
-        meaning::text_at(&self.writer.current(), entry, now_ms).map(String::from)
+        imported::text_at(&self.writer.current(), entry, now_ms).map(String::from)
     }
 }
 
@@ -103,7 +103,6 @@ impl SiteRequests {
                 only.as_ref(),
                 unix_ms(),
             ))),
-            SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
             SiteRequest::Forget { name } => self.forget(&name).await,
             SiteRequest::Confirm => self.end_trial(TrialVerdict::Confirm).await,
             SiteRequest::Rollback => self.end_trial(TrialVerdict::Rollback).await,
@@ -128,16 +127,6 @@ impl SiteRequests {
         let snapshot = self.host_reader.packet_path.shared.snapshot.load();
         sites::add_clients(&mut site, &snapshot.tables, &self.host_reader.gossip_view.view.load(), &addresses);
         Ok(Response::Site(Box::new(site)))
-    }
-
-    async fn write(&self, changes: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<Response, ApiError> {
-        if !self.writer.has_right() {
-            return Err(no_right());
-        }
-
-        let request = sites::change_set(changes, trial_ms)?;
-        let answer = self.writer.write(&[self], request).await?.into_done()?;
-        Ok(done(answer.changed, answer.notes))
     }
 
     async fn forget(&self, name: &str) -> Result<Response, ApiError> {
@@ -255,7 +244,6 @@ impl SiteRequests {
         if tables.sites_revision == sites_revision {
             tables.sites = None;
         }
-        overlay_director::sites::add_placeholders(&mut tables);
         Some(tables)
     }
 

@@ -1,7 +1,7 @@
 //! The steps of a trace as they travel between hosts.
 //!
 //! A step's text is short, and the names of pods and policies are long. The filter's step is therefore sent as several steps of the
-//! same name. An older release shows them one below the other.
+//! same name.
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_dataplane::PacketStage;

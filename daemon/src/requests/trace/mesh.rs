@@ -2,7 +2,7 @@
 //!
 //! Only the destination's host knows all those rules, and they may not fit one answer. They are fetched as JSON, page by page. The
 //! query for a page is a trace of the same packet whose size is the page's number. No packet is that small, and only a host that
-//! has shown the step `requests` is asked, so older releases never meet it.
+//! has shown the step `requests` is asked.
 
 use std::ops::RangeInclusive;
 

@@ -120,11 +120,8 @@ impl PacketTracer {
                 let name = &devices.find(|device| device.is_expired)?.name;
                 Some(format!("a later expiry: `overlayctl device set {name} --expires 30d`"))
             }
-            (_, Some(DecidedBy::Default(DefaultReason::DeviceUnknownThere))) => {
-                Some("an upgrade of that host".to_owned())
-            }
             (_, Some(DecidedBy::Default(DefaultReason::DeviceUnknownToProxy))) => {
-                Some("a few seconds' wait, or a running proxy of 0.4.0 or later: `overlayctl proxy list`".to_owned())
+                Some("a few seconds' wait, or a running proxy: `overlayctl proxy list`".to_owned())
             }
             _ => None,
         }

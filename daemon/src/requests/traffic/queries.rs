@@ -16,7 +16,6 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::policy::FLOW_EVENT_DELAY;
 use overlay_director::exposure::{ExposureReports, HostExposure};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
-use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::membership::{Certificate, MemberRights};
 use overlay_wire::policy::recorded::RecordingData;
@@ -74,9 +73,7 @@ pub(crate) enum MemberQuery {
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
-    /// The answer is an optional [`RecordingData`].
-    Recording(RecordingAction),
-    /// Like `Recording`, but the answer holds as large a part of the recording as fits. Hosts before 0.6.0 do not know it.
+    /// The answer is an optional [`RecordingData`], with as large a part of the recording as fits.
     LargeRecording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,
@@ -147,14 +144,7 @@ impl MemberQueries {
         if !member.state.is_reachable() {
             return Err("it is down".to_owned());
         }
-        if member.lacks(FEATURE_QUERIES) {
-            return Err("it runs an older release".to_owned());
-        }
-        let discount = if matches!(query, MemberQuery::Recording(_) | MemberQuery::LargeRecording(_)) {
-            RECORDING_DISCOUNT
-        } else {
-            1
-        };
+        let discount = if matches!(query, MemberQuery::LargeRecording(_)) { RECORDING_DISCOUNT } else { 1 };
         let query = json(query);
         for _ in 0..TRIES {
             tokio::time::sleep(self.pacer.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
@@ -256,7 +246,7 @@ impl MemberQueries {
         let may_change = |member: &MemberView| {
             member.authority.certificate().is_none() || member.authority.has(MemberRights::POLICY)
         };
-        if let MemberQuery::Recording(action) | MemberQuery::LargeRecording(action) = query
+        if let MemberQuery::LargeRecording(action) = query
             && matches!(action, RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
             && !self.gossip_view.view.load().member(host).is_some_and(may_change)
         {
@@ -273,7 +263,6 @@ impl MemberQueries {
                     }
                     deflated(&this.own_page(request, SAFE_JSON_BYTES).await, Compression::none())
                 }
-                MemberQuery::Recording(action) => this.recording_answer(action, USUAL_JSON_BYTES).await,
                 MemberQuery::LargeRecording(action) => this.recording_answer(action, LARGE_JSON_BYTES).await,
                 MemberQuery::AcceptAuthority(chunk) => {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, chunk, reply)).await;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt as _;
 use overlay_control::api::{RecordingAnswer, RecordingRequest};
-use overlay_wire::gossip::body::FEATURE_CLOSED_PORTS;
 
 use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
@@ -32,11 +31,6 @@ pub(crate) async fn ask(
     let answers = futures_util::stream::iter(actions).map(|(host, action)| async move {
         let outcome = match members.get(host.as_str()) {
             _ if host == own_host_name => queries.own_recording(action, MAX_LOCAL_PART_BYTES).await,
-            // `LargeRecording` asks for bigger parts, and hosts before 0.6.0 do not know it. It has no feature bit,
-            // so an unrelated bit from the same release serves as the version check.
-            Some(member) if member.lacks(FEATURE_CLOSED_PORTS) => {
-                queries.ask(member, &MemberQuery::Recording(action)).await
-            }
             Some(member) => queries.ask(member, &MemberQuery::LargeRecording(action)).await,
             None => Err("it is no longer a member".to_owned()),
         };

@@ -257,7 +257,7 @@ impl DefinitionWriter {
 
         let changing = edits.iter().filter(|edit| !trial::is_repetition(&current, edit, unix_ms()));
         let changed: Vec<DefinitionId> = changing.map(|edit| edit.key().clone()).collect();
-        // Older releases go by the time of writing alone, except for these kinds.
+        // The time of writing settles conflicts over addresses and with hosts' configurations, except for these kinds.
         if edits.iter().any(|edit| {
             !matches!(
                 edit.key().kind,

@@ -9,7 +9,6 @@ use serde_json::json;
 use super::authority::{Fault, Step};
 use super::cluster::Cluster;
 use super::{DAY, HOUR, LETS_ENCRYPT, SITE, unix_s};
-use crate::certificates::peers;
 
 #[tokio::test(start_paused = true)]
 async fn wait_is_shown_and_outlasts_an_edit_and_the_host_that_was_told() {

@@ -11,7 +11,7 @@ use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
 use overlay_services::eureka::secure_port;
 use overlay_services::registrant::{split_url, url_host};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::HostZone;
+use overlay_wire::gossip::HostZone;
 use overlay_wire::service::{
     CheckProbe, CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Registration, SpecError, TimeSpan,
 };
@@ -105,7 +105,6 @@ impl ServiceRegistry {
             place: HostZone::default(),
             instances: instances.into_values().collect(),
             definitions: BTreeMap::new(),
-            copies: BTreeSet::new(),
         };
         Catalogue::new(&[voice], &[], &Catalogue::default())
     }

@@ -55,7 +55,7 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     let registry = ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), ServiceDefinition::default())]);
     let file = ServicesConfig { definitions, ..ServicesConfig::default() };
-    let said_at = || registry.definitions().0["web"].at_ms;
+    let said_at = || registry.configured()["web"].at_ms;
     let heard = Catalogue { removed: BTreeMap::from([("web".into(), 1500)]), ..Catalogue::default() };
     registry.apply(&file, &heard, 1000).unwrap();
     assert_eq!(said_at(), 1501);
@@ -79,28 +79,25 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     let definitions = BTreeMap::from([("web".to_owned(), ServiceDefinition::default())]);
     let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap_err();
-    assert_eq!(registry.definitions().0["web"].at_ms, 1000);
-    assert!(open().definitions().0.is_empty(), "the control: it is not on disk");
+    assert_eq!(registry.configured()["web"].at_ms, 1000);
+    assert!(open().configured().is_empty(), "the control: it is not on disk");
     std::fs::remove_dir(&obstacle).unwrap();
     registry.flush();
-    assert_eq!(open().definitions().0["web"].at_ms, 1000);
+    assert_eq!(open().configured()["web"].at_ms, 1000);
 }
 
 #[test]
 fn host_that_leaves_keeps_only_the_services_of_its_configuration() {
     let (registry, _place) = empty();
-    let version = TimedDefinition { at_ms: 5, definition: Some(ServiceDefinition::default()) };
-    registry.set_definitions([("shop".to_owned(), version)].into(), ["shop".to_owned()].into());
-    let file = ServicesConfig {
-        definitions: [("web".to_owned(), ServiceDefinition::default())].into(),
-        ..ServicesConfig::default()
-    };
-    registry.apply(&file, &Catalogue::default(), 1000).unwrap();
+    for name in ["shop", "web"] {
+        let definitions = [(name.to_owned(), ServiceDefinition::default())].into();
+        let file = ServicesConfig { definitions, ..ServicesConfig::default() };
+        registry.apply(&file, &Catalogue::default(), 1000).unwrap();
+    }
+    assert_eq!(registry.configured()["shop"].definition, None);
 
-    registry.erase_definitions();
-    let (definitions, copies) = registry.definitions();
-    assert_eq!(Vec::from_iter(definitions.into_keys()), ["web"]);
-    assert!(copies.is_empty());
+    registry.erase_removals();
+    assert_eq!(Vec::from_iter(registry.configured().into_keys()), ["web"]);
 }
 
 #[test]

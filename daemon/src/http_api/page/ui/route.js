@@ -2,9 +2,6 @@
 
 /** @import { Route } from '../data/types.js' */
 
-/** The anchors of releases before 0.4.0, such as `#peers-title`, that are not named like their view. */
-const FORMER_SECTIONS = new Map([['peers', 'hosts'], ['edge', 'hosts'], ['devices', 'hosts']]);
-
 /** @param {string} text */
 function decode(text) {
   try {
@@ -16,9 +13,8 @@ function decode(text) {
 
 /** @returns {Route} */
 export function currentRoute() {
-  const [, first = '', name = '', query = ''] = location.hash.match(/^#\/?([^/?]*)\/?([^?]*)(.*)$/) ?? [];
-  const view = first.replace(/-title$/, '');
-  return { view: FORMER_SECTIONS.get(view) ?? view, name: decode(name), query: new URLSearchParams(query) };
+  const [, view = '', name = '', query = ''] = location.hash.match(/^#\/?([^/?]*)\/?([^?]*)(.*)$/) ?? [];
+  return { view, name: decode(name), query: new URLSearchParams(query) };
 }
 
 /**

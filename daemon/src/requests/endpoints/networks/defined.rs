@@ -4,14 +4,12 @@ use std::sync::Arc;
 
 use overlay_control::api::Done;
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::networks::{
     self, MAX_DEFINED_NETWORKS, NetworkCorrection, NetworkReviewContext, StoredNetwork, defined_networks,
 };
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
-use overlay_routing::networks::NetworkClaim;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::NetworkOptions;
@@ -100,14 +98,10 @@ impl DefinedNetworks {
         let view = self.gossip_view.view.load();
         view.networks.definition(name)?;
         let claims = &view.networks.get(name)?.said;
-        let can_end_it = |claim: &NetworkClaim| {
-            let member = claim.host.and_then(|host| view.member(host));
-            claim.decides && member.is_none_or(|member| !older::lacks_store(member))
-        };
 
         if claims.is_empty() {
             Some(StoredNetwork::remove(current, name))
-        } else if claims.iter().any(can_end_it) {
+        } else if claims.iter().any(|claim| claim.decides) {
             None
         } else {
             Some(StoredNetwork::release(current, name))
@@ -186,7 +180,7 @@ impl DefinitionArea for DefinedNetworks {
         let active = view.networks.iter().map(|(name, _)| name);
         let undefined = first_names(active.filter(|name| view.networks.definition(name).is_none()));
         if !undefined.is_empty() {
-            let why = "an engine, an older release or a host without the `policy` permission made them";
+            let why = "an engine or a host without the `policy` permission made them";
             let next = "`overlayctl network add NAME` on a host with that permission adopts one";
             notes.push(format!("these networks are left out, because {why}: {undefined}; {next}"));
         }

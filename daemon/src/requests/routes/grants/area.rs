@@ -102,11 +102,6 @@ impl GrantArea {
         let plan = requests.grant_table(&proposal.current, proposal.now_ms).plan(&changes, &overlay, trial_ms);
         review.edits = plan.edits;
 
-        for (name, gateways) in plan.gateways {
-            if let Err(error) = requests.check_gateways(name.prefix, &gateways) {
-                review.refuse(&name.key(), None, error);
-            }
-        }
         for (name, obstacle) in plan.obstacles {
             match explain(&name, &obstacle) {
                 Ok(cause) => review.notes.push(format!("{} is not given: {cause}", name.key())),
