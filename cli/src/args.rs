@@ -302,8 +302,8 @@ pub(crate) enum Command {
     },
     /// Switch to the installed daemon without losing a packet.
     ///
-    /// This also applies the settings that need a restart. If the new daemon fails, the running one carries on. If the running one
-    /// cannot hand over, or its unit has changed, the service is restarted.
+    /// This also applies the settings that need a restart. If the new daemon fails, the running one carries on. If its unit
+    /// has changed, the service is restarted.
     Upgrade,
     /// The release of this program and of the daemon.
     Version,

@@ -9,7 +9,5 @@ pub(crate) const SOCKET_NAME: &str = "overlayd.sock";
 pub const CONFIG_FILE: &str = "/etc/overlay/overlayd.toml";
 /// The default path at which `overlayctl` looks for the control socket.
 pub const SOCKET: &str = "/run/overlay/overlayd.sock";
-/// The number of rule priorities that we own, starting at `plumbing.rule_priority`.
-pub const RULE_PRIORITIES: u32 = 21;
 /// Addresses at the start of a host prefix that no container gets: network, host, service and one in reserve.
-pub const RESERVED_ADDRESSES: u32 = 4;
+pub(crate) const RESERVED_ADDRESSES: u32 = 4;

@@ -18,8 +18,8 @@ use crate::key::PublicKey;
 use crate::origin::ValueOrigins;
 use crate::reader::unicast;
 pub use crate::schema::{
-    DnsConfig, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, LogLevelError, MetricsConfig, NodeConfig,
-    OverlayConfig, PathsConfig, RelayConfig, ServicesConfig,
+    DnsConfig, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, MetricsConfig, NodeConfig, OverlayConfig,
+    PathsConfig, RelayConfig, ServicesConfig,
 };
 
 /// The source of this host's cluster membership.
@@ -232,7 +232,7 @@ impl ForeignKind {
 
     /// The peer's underlay address, where one is configured.
     #[must_use]
-    pub fn endpoint_ip(&self) -> Option<IpAddr> {
+    pub(crate) fn endpoint_ip(&self) -> Option<IpAddr> {
         match self {
             Self::Wireguard { endpoint, .. } => endpoint.map(|endpoint| endpoint.ip()),
             Self::Gre { endpoint, .. } | Self::Ipip { endpoint } => Some(*endpoint),

@@ -2,30 +2,30 @@
 
 #![deny(unsafe_code)]
 
-pub mod changes;
+mod changes;
 mod control_socket;
 mod coordinator;
 mod devices;
-pub mod discovery;
+mod discovery;
 mod driver;
 mod edge;
 mod flow_watch;
-pub mod health;
-pub mod http_api;
+mod health;
+mod http_api;
 mod kubernetes;
 #[cfg(test)]
 #[path = "../../tests/support/manual.rs"]
 mod manual;
 mod membership;
-pub mod mesh;
+mod mesh;
 mod migration;
 mod net;
 pub mod process;
-pub mod requests;
+mod requests;
 mod sites;
 pub mod start;
-pub mod state;
-pub mod storage;
+mod state;
+mod storage;
 mod streams;
 mod take_over;
 #[cfg(test)]

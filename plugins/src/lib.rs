@@ -30,6 +30,6 @@ mod netlink;
 pub mod podman;
 mod primary;
 mod service_labels;
-pub mod service_manager;
+mod service_manager;
 
 pub use answer::PluginOutput;

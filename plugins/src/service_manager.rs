@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// A service manager that overlayd has services for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServiceManager {
+pub(crate) enum ServiceManager {
     /// systemd, which is also assumed where none runs.
     Systemd,
     /// OpenRC.
@@ -14,14 +14,14 @@ pub enum ServiceManager {
 impl ServiceManager {
     /// The one that has booted this host.
     #[must_use]
-    pub fn of_host() -> Self {
+    pub(crate) fn of_host() -> Self {
         let is_openrc = Path::new("/run/openrc/softlevel").exists() && !Path::new("/run/systemd/system").exists();
         if is_openrc { Self::OpenRc } else { Self::Systemd }
     }
 
     /// The command that restarts a service.
     #[must_use]
-    pub fn restart_command(self, service: &str) -> String {
+    pub(crate) fn restart_command(self, service: &str) -> String {
         match self {
             Self::Systemd => format!("systemctl restart {service}"),
             Self::OpenRc => format!("rc-service {service} restart"),

@@ -114,8 +114,9 @@ impl<T> Fib<T> {
     }
 
     /// The memory the trie itself takes, in bytes.
+    #[cfg(test)]
     #[must_use]
-    pub fn index_bytes(&self) -> usize {
+    pub(crate) fn index_bytes(&self) -> usize {
         [&self.v4, &self.v6].iter().map(|t| t.nodes.len() * size_of::<TrieNode>() + t.leaves.len() * 4).sum()
     }
 }

@@ -173,7 +173,7 @@ impl ClusterNetworks {
 
     /// Adds the networks that administrators have defined.
     #[must_use]
-    pub fn with_definitions(mut self, defined: BTreeMap<String, DefinedNetwork>) -> Self {
+    pub(crate) fn with_definitions(mut self, defined: BTreeMap<String, DefinedNetwork>) -> Self {
         for (name, definition) in &defined {
             let network = self.networks.entry(name.clone()).or_insert_with(|| ClusterNetwork::new(Vec::new()));
             network.options = definition.effective_options(&network.said);

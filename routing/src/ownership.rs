@@ -43,13 +43,6 @@ impl OwnerTable {
     pub fn owner(&self, ip: IpAddr) -> Option<PrefixOwner> {
         self.fib.lookup(ip).copied()
     }
-
-    /// Whether a packet from `peer` may carry this inner source.
-    #[inline]
-    #[must_use]
-    pub fn accepts_source(&self, peer: PrefixOwner, source: IpAddr) -> bool {
-        self.owner(source) == Some(peer)
-    }
 }
 
 #[cfg(test)]
@@ -64,8 +57,7 @@ mod tests {
             ("10.1.0.0/16".parse().expect("prefix"), b),
         ]);
         let inner = "10.1.2.3".parse().expect("address");
-        assert!(table.accepts_source(b, inner));
-        assert!(!table.accepts_source(a, inner));
+        assert_eq!(table.owner(inner), Some(b));
         assert_eq!(table.owner("192.0.2.1".parse().expect("address")), None);
     }
 }

@@ -26,7 +26,7 @@ pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 /// How many revisions are available for rollback.
 pub const HISTORY: usize = 16;
 /// The most bytes of rules in those revisions together; the oldest make room.
-pub const HISTORY_BYTES: usize = 4 << 20;
+pub(crate) const HISTORY_BYTES: usize = 4 << 20;
 /// How long to wait before retrying rules that the kernel refused.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -40,7 +40,7 @@ const MAX_REVISIONS_PER_SECOND: u64 = 1000;
 /// The highest revision that honest increments could have reached by the given Unix time. Without this limit,
 /// publishing the maximum revision number would block all further changes.
 #[must_use]
-pub fn highest_revision(unix_now: u64) -> u64 {
+pub(crate) fn highest_revision(unix_now: u64) -> u64 {
     unix_now.saturating_add(CLOCK_TOLERANCE.as_secs()).saturating_mul(MAX_REVISIONS_PER_SECOND)
 }
 
@@ -279,7 +279,8 @@ impl PolicyTracker {
     }
 
     /// Handles the newest document.
-    pub fn handle_policy(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
+    #[cfg(test)]
+    pub(crate) fn handle_policy(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
         let newest = self.newest.as_ref();
         let is_newer = newest.is_none_or(|newest| rank(&newest.policy, unix_now) < rank(&policy, unix_now));
         if is_newer {

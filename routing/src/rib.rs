@@ -17,7 +17,7 @@ pub use build::{ClaimAuthority, ForeignPrefixes, LocalClaims, MemberClaims, RibI
 pub use explain::RouteExplanation;
 
 /// The most prefixes counted per member, HOST and ROUTES together.
-pub const MAX_PREFIXES_PER_OWNER: usize = 64;
+pub(crate) const MAX_PREFIXES_PER_OWNER: usize = 64;
 
 /// Where a claim comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,7 +179,7 @@ impl Rib {
 
     /// Members' claims that are newly refused or now refused for a different reason, grouped by member.
     #[must_use]
-    pub fn refused_since(&self, before: &Self) -> Vec<Vec<RefusedClaim>> {
+    pub(crate) fn refused_since(&self, before: &Self) -> Vec<Vec<RefusedClaim>> {
         let of = |claim: &RouteClaim| (claim.owner, claim.prefix);
         let known: BTreeMap<(PrefixOwner, Prefix), &RouteClaim> =
             before.claims.iter().filter(|claim| claim.refusal.is_some()).map(|claim| (of(claim), claim)).collect();

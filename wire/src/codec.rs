@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// As [`Self::socket_addr`].
-    pub fn optional_socket_addr(&mut self, field: &'static str) -> Result<Option<SocketAddr>, DecodeError> {
+    pub(crate) fn optional_socket_addr(&mut self, field: &'static str) -> Result<Option<SocketAddr>, DecodeError> {
         if self.rest.first() == Some(&0) {
             self.u8(field)?;
             return Ok(None);
@@ -263,7 +263,7 @@ pub fn put_socket_addr(out: &mut Vec<u8>, addr: SocketAddr) {
 }
 
 /// Appends an optional address and port.
-pub fn put_optional_socket_addr(out: &mut Vec<u8>, addr: Option<SocketAddr>) {
+pub(crate) fn put_optional_socket_addr(out: &mut Vec<u8>, addr: Option<SocketAddr>) {
     match addr {
         Some(addr) if addr.port() != 0 => put_socket_addr(out, addr),
         _ => out.push(0),

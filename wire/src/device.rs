@@ -11,7 +11,7 @@ use crate::{HostId, Mtu};
 /// The MTU of a device's tunnel. Its path changes and is never probed, so this is the least that IPv6 allows.
 pub const DEVICE_MTU: Mtu = Mtu::IPV6_MIN;
 /// The most networks of one device.
-pub const MAX_DEVICE_NETWORKS: usize = 256;
+pub(crate) const MAX_DEVICE_NETWORKS: usize = 256;
 
 /// The definition of a device.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -14,7 +14,7 @@ pub fn is_label(text: &str) -> bool {
 }
 
 /// The longest name in text form, without the final dot (RFC 1035).
-pub const MAX_DOMAIN_NAME_BYTES: usize = 253;
+pub(crate) const MAX_DOMAIN_NAME_BYTES: usize = 253;
 
 /// Whether a string is one such label, or several with dots between them.
 #[must_use]

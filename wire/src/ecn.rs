@@ -8,7 +8,7 @@ pub const MASK: u8 = 0b11;
 /// Not ECN-capable.
 pub const NOT_ECT: u8 = 0b00;
 /// ECN-capable, codepoint 1.
-pub const ECT_1: u8 = 0b01;
+pub(crate) const ECT_1: u8 = 0b01;
 /// ECN-capable, codepoint 0.
 pub const ECT_0: u8 = 0b10;
 /// Congestion experienced.

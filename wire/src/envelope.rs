@@ -4,15 +4,15 @@
 //! envelope starts with any other byte.
 
 /// Length of a WireGuard handshake initiation, in bytes.
-pub const INITIATION_LEN: usize = 148;
+pub(crate) const INITIATION_LEN: usize = 148;
 /// Length of a WireGuard handshake response, in bytes.
-pub const RESPONSE_LEN: usize = 92;
+pub(crate) const RESPONSE_LEN: usize = 92;
 /// Length of a WireGuard cookie reply, in bytes.
-pub const COOKIE_REPLY_LEN: usize = 64;
+pub(crate) const COOKIE_REPLY_LEN: usize = 64;
 /// Length of the header of a WireGuard data message, in bytes.
-pub const DATA_HEADER_LEN: usize = 16;
+pub(crate) const DATA_HEADER_LEN: usize = 16;
 /// Length of the authentication tag that ends a WireGuard data message, in bytes.
-pub const DATA_TAG_LEN: usize = 16;
+pub(crate) const DATA_TAG_LEN: usize = 16;
 
 /// The kind of a UDP datagram, judged by its first bytes and length alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

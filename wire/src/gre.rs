@@ -12,8 +12,6 @@ use crate::packet::Headers;
 pub const ETHERTYPE_IPV4: u16 = 0x0800;
 /// Ether type of IPv6.
 pub const ETHERTYPE_IPV6: u16 = 0x86dd;
-/// Longest header: base, checksum, key and sequence.
-pub const MAX_HEADER_LEN: usize = 16;
 
 const CHECKSUM: u16 = 0x8000;
 const KEY: u16 = 0x2000;
@@ -67,7 +65,7 @@ impl GreHeader {
     /// The ether type of an inner IP packet, by its version nibble.
     #[inline]
     #[must_use]
-    pub fn ethertype_for(inner: &[u8]) -> Option<u16> {
+    pub(crate) fn ethertype_for(inner: &[u8]) -> Option<u16> {
         match inner.first()? >> 4 {
             4 => Some(ETHERTYPE_IPV4),
             6 => Some(ETHERTYPE_IPV6),
@@ -217,7 +215,7 @@ impl ReceiveSequence {
 
     /// How far back a sequence number must lie to count as a restart rather than reordering: more packets than a
     /// second of 64-byte packets at 500,000 per second leaves in flight over any sane path.
-    pub const RESTART_GAP: u32 = 1 << 16;
+    pub(crate) const RESTART_GAP: u32 = 1 << 16;
 }
 
 #[cfg(test)]

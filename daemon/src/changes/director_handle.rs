@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_director::DirectorInput;
 use overlay_director::coordinator::SitePublication;
-pub use overlay_director::sites::GossipInputs;
+pub(crate) use overlay_director::sites::GossipInputs;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_routing::gossip::{MemberIntroduction, MemberView, PastMember};
 use overlay_wire::HostId;
@@ -23,7 +23,7 @@ use crate::process::errors::ended;
 
 /// A request to the director.
 #[derive(Debug)]
-pub enum DirectorRequest {
+pub(crate) enum DirectorRequest {
     /// Read file and CLI layer again and apply the result.
     Reload(oneshot::Sender<Result<Vec<overlay_config::ConfigChange>, ApiError>>),
     /// Apply this configuration, read already.
@@ -78,7 +78,7 @@ pub enum DirectorRequest {
 
 /// A request to the store of definitions.
 #[derive(Debug)]
-pub enum StoreRequest {
+pub(crate) enum StoreRequest {
     /// Take the cluster's write lock, and reply with the newest definitions.
     Lock(oneshot::Sender<Definitions>),
     /// Give the lock up.
@@ -101,7 +101,7 @@ pub enum StoreRequest {
 
 /// A request about membership, from the issuer or the API.
 #[derive(Debug)]
-pub enum MembershipChange {
+pub(crate) enum MembershipChange {
     /// Publish records of the authority.
     PublishAuthority(Vec<Record>),
     /// Give a member the certificate it asked for.
@@ -152,7 +152,7 @@ pub enum MembershipChange {
 
 /// A change that concerns the recovery key. Its parts are applied in this order, and saved together.
 #[derive(Debug, Default)]
-pub struct RecoveryChange {
+pub(crate) struct RecoveryChange {
     /// The key to pin.
     pub pin: Option<CaId>,
     /// Statements of the recovery key, and records of a recovered authority.
@@ -163,7 +163,7 @@ pub struct RecoveryChange {
 
 /// A handle for sending requests to the director.
 #[derive(Debug)]
-pub struct DirectorHandle {
+pub(crate) struct DirectorHandle {
     pub(crate) changes: mpsc::Sender<DirectorRequest>,
     /// Notified when the underlay should be scanned again.
     pub(crate) underlay_changed: Arc<Notify>,

@@ -10,7 +10,7 @@ use crate::process::clock::unix_ms;
 
 /// A probe that is sent to members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberProbe {
+pub(crate) enum MemberProbe {
     /// Whether they answer.
     Reach,
     /// The time on their clocks.
@@ -19,7 +19,7 @@ pub enum MemberProbe {
 
 /// A member's answer to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberAnswer {
+pub(crate) enum MemberAnswer {
     /// The member is reachable.
     Reached {
         /// The member.
@@ -43,17 +43,17 @@ pub enum MemberAnswer {
 
 /// The listeners that wait for members' answers.
 #[derive(Debug, Default)]
-pub struct AnswerListeners(Vec<mpsc::Sender<MemberAnswer>>);
+pub(crate) struct AnswerListeners(Vec<mpsc::Sender<MemberAnswer>>);
 
 impl AnswerListeners {
     /// Adds a listener, which stays until its receiver is dropped.
-    pub fn add(&mut self, listener: mpsc::Sender<MemberAnswer>) {
+    pub(crate) fn add(&mut self, listener: mpsc::Sender<MemberAnswer>) {
         self.0.retain(|listener| !listener.is_closed());
         self.0.push(listener);
     }
 
     /// Passes the event to the listeners if it is a member's answer.
-    pub fn notify(&mut self, event: &GossipEvent) {
+    pub(crate) fn notify(&mut self, event: &GossipEvent) {
         let answer = match event {
             GossipEvent::CheckAnswered { host, round_trip } => {
                 MemberAnswer::Reached { host: *host, round_trip: Some(*round_trip) }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// The reason for saving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SaveReason {
+pub(crate) enum SaveReason {
     /// A new successor needs everything.
     First,
     /// It needs what has changed.
@@ -24,7 +24,7 @@ pub enum SaveReason {
 
 /// Everything that a successor's driver cannot read from the host or the state files.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SavedDriver {
+pub(crate) struct SavedDriver {
     pub(crate) gossip: SavedGossip,
     /// Only in the first.
     pub(crate) director: Option<SavedDirector>,

@@ -1,5 +1,5 @@
 //! Service discovery: the DNS server and the service registry.
 
 pub(crate) mod consul_agent;
-pub mod names;
-pub mod services;
+pub(crate) mod names;
+pub(crate) mod services;

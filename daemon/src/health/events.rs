@@ -18,7 +18,7 @@ const MAX_KEPT_CHARS: usize = 500;
 
 /// Sends events to the log, the history and followers.
 #[derive(Clone, Debug)]
-pub struct EventLog {
+pub(crate) struct EventLog {
     followers: broadcast::Sender<Event>,
     history: Arc<Mutex<VecDeque<Event>>>,
 }
@@ -32,18 +32,18 @@ impl Default for EventLog {
 impl EventLog {
     /// Follows events from now on.
     #[must_use]
-    pub fn subscribe(&self) -> broadcast::Receiver<Event> {
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<Event> {
         self.followers.subscribe()
     }
 
     /// The newest events, oldest first.
     #[must_use]
-    pub fn history(&self) -> Vec<Event> {
+    pub(crate) fn history(&self) -> Vec<Event> {
         self.history.lock().iter().cloned().collect()
     }
 
     /// Records a change of state.
-    pub fn record(&self, severity: Severity, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
+    pub(crate) fn record(&self, severity: Severity, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
         let cause = cause.into();
         let shown = subject.unwrap_or("-");
         let message = log_message(subject, &cause);
@@ -74,12 +74,12 @@ impl EventLog {
     }
 
     /// Records an ordinary change.
-    pub fn info(&self, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
+    pub(crate) fn info(&self, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
         self.record(Severity::Info, kind, subject, cause);
     }
 
     /// Records a warning.
-    pub fn warn(&self, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
+    pub(crate) fn warn(&self, kind: &str, subject: Option<&str>, cause: impl Into<String>) {
         self.record(Severity::Warn, kind, subject, cause);
     }
 }

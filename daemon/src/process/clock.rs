@@ -7,7 +7,7 @@ use overlay_control::Timestamp;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// 2024-01-01, in seconds since 1970: no release of this program is older, so a clock before it is wrong.
-pub const EARLIEST_UNIX: u64 = 1_704_067_200;
+pub(crate) const EARLIEST_UNIX: u64 = 1_704_067_200;
 
 /// The wall clock, in milliseconds since 1970.
 pub fn unix_ms() -> u64 {

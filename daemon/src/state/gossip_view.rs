@@ -15,7 +15,7 @@ use super::streams::StreamTable;
 
 /// The latest [`ClusterView`], and how this host is seen.
 #[derive(Debug, Default)]
-pub struct GossipView {
+pub(crate) struct GossipView {
     /// The state of gossip at the last rebuild.
     pub(crate) view: ArcSwap<ClusterView>,
     /// Where members reach this host.

@@ -62,7 +62,7 @@ pub(crate) fn offers_aes(config: &Config) -> bool {
 
 /// The information that stays fixed while this host is a member.
 #[derive(Debug)]
-pub struct StaticHostInfo {
+pub(crate) struct StaticHostInfo {
     /// Whether the raw sockets tell joined UDP from single datagrams.
     pub(crate) tells_joined_udp: bool,
     pub(crate) id: HostId,

@@ -62,7 +62,7 @@ fn rate(rate: LimitRate) -> DirectionRate {
 
 /// The rate limits of this host.
 #[derive(Debug)]
-pub struct LimitStore {
+pub(crate) struct LimitStore {
     entries: Mutex<Vec<LimitEntry>>,
     file: Mutex<TwoSlotFile>,
 }

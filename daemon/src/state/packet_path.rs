@@ -17,7 +17,7 @@ use crate::state::fast_path::FastPathHandle;
 
 /// The handles to the threads that carry packets, and to their tables.
 #[derive(Debug)]
-pub struct PacketPath {
+pub(crate) struct PacketPath {
     /// Shared with the packet path.
     pub(crate) shared: SharedRef,
     pub(crate) workers: WorkerPool,

@@ -24,7 +24,7 @@ pub(crate) fn load_text(text: &str, path: &Path, layer: Option<&MembershipLayer>
 ///
 /// # Errors
 /// With the first such member.
-pub fn check_identities(config: &Config) -> Result<(), ApiError> {
+pub(crate) fn check_identities(config: &Config) -> Result<(), ApiError> {
     for member in &config.members {
         if let Err(error) = overlay_routing::identity::IdentityPublic::from_bytes(&member.identity.0) {
             return Err(ApiError::new(
@@ -40,7 +40,7 @@ pub fn check_identities(config: &Config) -> Result<(), ApiError> {
 
 /// Counts of configuration reloads, by outcome.
 #[derive(Debug, Default)]
-pub struct ReloadCounters {
+pub(crate) struct ReloadCounters {
     /// Reloads that were applied, with or without changes.
     pub applied: AtomicU64,
     /// Reloads that were refused.
@@ -49,7 +49,7 @@ pub struct ReloadCounters {
 
 /// The active configuration, and its sources.
 #[derive(Debug)]
-pub struct DaemonSettings {
+pub(crate) struct DaemonSettings {
     /// The active configuration.
     pub(crate) config: ArcSwap<Config>,
     /// The file it came from.

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 /// Why state cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum StateFileError {
+pub(crate) enum StateFileError {
     /// The system refused.
     #[error("{path}: {source}")]
     Io {
@@ -75,7 +75,7 @@ pub enum StateFileError {
 impl StateFileError {
     /// The error as it is shown.
     #[must_use]
-    pub fn to_api(&self) -> ApiError {
+    pub(crate) fn to_api(&self) -> ApiError {
         let why = self.to_string();
         match self {
             Self::Io { path, .. } => ApiError::new(
@@ -130,7 +130,7 @@ fn recovery_advice(path: &Path) -> &'static str {
 
 /// The state directory, opened and checked.
 #[derive(Debug)]
-pub struct StateDir {
+pub(crate) struct StateDir {
     fd: OwnedFd,
     path: PathBuf,
     staged: Mutex<VecDeque<StagedFile>>,
@@ -149,7 +149,7 @@ impl StateDir {
     ///
     /// # Errors
     /// When it cannot be opened, it or the link to it belongs to another user, or others may write to it.
-    pub fn open(path: &Path) -> Result<Self, StateFileError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, StateFileError> {
         let failed = |source| StateFileError::Io { path: path.to_owned(), source };
         let own = rustix::process::geteuid().as_raw();
         // Without a trailing slash, which would hide a link.
@@ -172,7 +172,7 @@ impl StateDir {
 
     /// Its path.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -277,7 +277,7 @@ impl StateDir {
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn remove(&self, name: &str) -> Result<(), StateFileError> {
+    pub(crate) fn remove(&self, name: &str) -> Result<(), StateFileError> {
         self.staged.lock().retain(|staged| staged.name != name);
         self.unlink(name)
     }

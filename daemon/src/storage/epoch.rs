@@ -18,7 +18,7 @@ const EPOCH_STEP: u64 = 1 << 20;
 
 /// The boot epoch of a run.
 #[derive(Debug)]
-pub struct BootEpoch {
+pub(crate) struct BootEpoch {
     /// The number.
     pub value: u64,
     /// The error, if saving failed. Retry [`save_boot_epoch`] until it succeeds.
@@ -32,7 +32,7 @@ pub struct BootEpoch {
 /// # Errors
 /// When the file cannot be read or was written by a newer release; when it cannot be written and the clock went back; when no
 /// earlier run is known and the clock is so wrong that this one would seem older than any before.
-pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, ApiError> {
+pub(crate) fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, ApiError> {
     let directory = StateDir::open(state_dir).map_err(|error| error.to_api())?;
     let last = match directory.read(FILE, MAX_BYTES) {
         Ok(Some(bytes)) => parse(&directory.file(FILE), &String::from_utf8_lossy(&bytes))?,
@@ -66,7 +66,7 @@ pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, Api
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn save_boot_epoch(state_dir: &Path, epoch: u64) -> Result<(), ApiError> {
+pub(crate) fn save_boot_epoch(state_dir: &Path, epoch: u64) -> Result<(), ApiError> {
     let line = format!("{VERSION} {epoch}\n");
     StateDir::open(state_dir)
         .and_then(|directory| directory.replace(FILE, line.as_bytes()))

@@ -18,7 +18,7 @@ use blake2::{Blake2s256, Digest};
 use overlay_dataplane::{Conntrack, FLOW_BYTES, RestoreCounts, SaveCursor, SavePass, SavedWhile};
 use overlay_wire::HostId;
 
-pub use saver::SaveMetrics;
+pub(crate) use saver::SaveMetrics;
 pub(crate) use saver::{FlowSaver, SaverParts};
 
 mod saver;
@@ -38,7 +38,7 @@ const MARK_RUNNING: u16 = 1;
 
 /// Why a file is not used.
 #[derive(Debug, thiserror::Error)]
-pub enum FlowFileError {
+pub(crate) enum FlowFileError {
     /// The file cannot be read or written.
     #[error("{0}")]
     Io(#[from] std::io::Error),
@@ -72,7 +72,7 @@ pub enum FlowFileError {
 
 /// A reading of the boot clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BootTime {
+pub(crate) struct BootTime {
     /// The boot id.
     pub boot: [u8; 16],
     /// Time since its start, sleep included.
@@ -84,7 +84,7 @@ impl BootTime {
     ///
     /// # Errors
     /// When the kernel does not name its boot.
-    pub fn now() -> std::io::Result<Self> {
+    pub(crate) fn now() -> std::io::Result<Self> {
         let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let digits: String = text.trim().chars().filter(|c| *c != '-').collect();
         let boot = u128::from_str_radix(&digits, 16).map_err(|_| std::io::ErrorKind::InvalidData)?.to_be_bytes();
@@ -94,7 +94,7 @@ impl BootTime {
 
 /// The result of loading the file.
 #[derive(Debug)]
-pub enum LoadedFlows {
+pub(crate) enum LoadedFlows {
     /// There is no file.
     Nothing,
     /// It was written before this boot, or says it was written later than now.
@@ -112,7 +112,7 @@ pub enum LoadedFlows {
 
 /// The file of flows of one host.
 #[derive(Clone, Debug)]
-pub struct FlowStore {
+pub(crate) struct FlowStore {
     directory: PathBuf,
     host: HostId,
     uid: u32,
@@ -121,7 +121,7 @@ pub struct FlowStore {
 impl FlowStore {
     /// The file in this state directory; `uid` is the user we run as.
     #[must_use]
-    pub fn new(directory: &Path, host: HostId, uid: u32) -> Self {
+    pub(crate) fn new(directory: &Path, host: HostId, uid: u32) -> Self {
         Self { directory: directory.to_owned(), host, uid }
     }
 
@@ -133,7 +133,7 @@ impl FlowStore {
     ///
     /// # Errors
     /// When it is not a whole file of this host and version.
-    pub fn load(&self, clock: BootTime) -> Result<LoadedFlows, FlowFileError> {
+    pub(crate) fn load(&self, clock: BootTime) -> Result<LoadedFlows, FlowFileError> {
         // Do not follow a link or block on a pipe.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = match OpenOptions::new().read(true).custom_flags(flags).open(self.path()) {
@@ -191,7 +191,7 @@ impl FlowStore {
     ///
     /// # Errors
     /// When the file cannot be written; the one before it stays.
-    pub fn save(&self, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
+    pub(crate) fn save(&self, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
         overlay_config::durable::replace(&self.path(), "new", 0o600, |file| self.write(file, table, saved))
     }
 
@@ -230,7 +230,7 @@ impl FlowStore {
     ///
     /// # Errors
     /// A sentence that gives the cause. The daemon starts anyway.
-    pub fn restore(&self, table: &Conntrack) -> Result<Option<String>, String> {
+    pub(crate) fn restore(&self, table: &Conntrack) -> Result<Option<String>, String> {
         let shown = self.path().display().to_string();
         let outcome = BootTime::now().map_err(FlowFileError::from).and_then(|clock| self.load(clock));
         let restored = match outcome {

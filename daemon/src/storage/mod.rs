@@ -5,17 +5,17 @@
 
 mod directory;
 mod epoch;
-pub mod flows;
+pub(crate) mod flows;
 mod slots;
 #[cfg(test)]
 mod tests;
 
 /// The generation of all state files' formats. Raise it with the version of any of them: a successor then writes nothing while its
 /// predecessor, which could not read that, may still have to take the host back.
-pub const STATE_FORMATS: u16 = 2;
+pub(crate) const STATE_FORMATS: u16 = 2;
 /// The file with the last endpoints of this host's devices.
 pub(crate) const DEVICE_CONTACTS: &str = "devices.json";
 
-pub use directory::{StateDir, StateFileError};
-pub use epoch::{BootEpoch, next_boot_epoch, save_boot_epoch};
-pub use slots::{LoadedState, TwoSlotFile};
+pub(crate) use directory::{StateDir, StateFileError};
+pub(crate) use epoch::{BootEpoch, next_boot_epoch, save_boot_epoch};
+pub(crate) use slots::{LoadedState, TwoSlotFile};

@@ -36,7 +36,7 @@ enum SlotContents {
 
 /// The contents of a state file.
 #[derive(Debug)]
-pub struct LoadedState {
+pub(crate) struct LoadedState {
     /// The newest whole copy.
     pub payload: Zeroizing<Vec<u8>>,
     /// The version of its format.
@@ -47,7 +47,7 @@ pub struct LoadedState {
 
 /// One state file in two slots.
 #[derive(Debug)]
-pub struct TwoSlotFile {
+pub(crate) struct TwoSlotFile {
     directory: Arc<StateDir>,
     name: &'static str,
     version: u16,
@@ -60,7 +60,7 @@ impl TwoSlotFile {
     /// # Errors
     /// When a copy is of a newer release, when there are copies and none is whole, or when a file cannot be read. Nothing
     /// is written then.
-    pub fn open(
+    pub(crate) fn open(
         directory: &Arc<StateDir>,
         name: &'static str,
         version: u16,
@@ -81,7 +81,7 @@ impl TwoSlotFile {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub fn peek(
+    pub(crate) fn peek(
         directory: &Arc<StateDir>,
         name: &'static str,
         version: u16,
@@ -131,7 +131,7 @@ impl TwoSlotFile {
     ///
     /// # Errors
     /// When either copy cannot be written. A later start may then find the old state or the new one.
-    pub fn store(&mut self, payload: &[u8]) -> Result<(), StateFileError> {
+    pub(crate) fn store(&mut self, payload: &[u8]) -> Result<(), StateFileError> {
         // Advance even if the write fails, so that two different states never share a generation.
         self.generation += 1;
         let bytes = self.encode(payload);
@@ -170,7 +170,7 @@ impl TwoSlotFile {
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn erase(&mut self) -> Result<(), StateFileError> {
+    pub(crate) fn erase(&mut self) -> Result<(), StateFileError> {
         Self::remove(&self.directory, self.name)
     }
 

@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::director_handle::{DirectorRequest, MembershipChange};
-use crate::health::events::EventLog;
 use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::process::clock::unix_ms;
 use crate::requests::MembershipRequests;

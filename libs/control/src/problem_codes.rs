@@ -521,7 +521,7 @@ problem_codes! {
         "Say who may open each site with [`visitors`](sites.md#visitors).";
     OldAuthority "OLD_AUTHORITY" Host Flows
         "Yes, but some clients would let the local authority vouch for any name. It is listed under `warnings`."
-        "[Replace it](proxy.md#authorities-created-by-050).";
+        "[Replace it](proxy.md#one-level-authorities).";
 }
 
 impl ProblemCode {

@@ -71,7 +71,7 @@ impl EgressTable {
 
     /// Whether a rule may yet turn out to send a local container's packets to this destination through a gateway.
     #[must_use]
-    pub fn is_undecided(&self, container: IpAddr, destination: IpAddr) -> bool {
+    pub(crate) fn is_undecided(&self, container: IpAddr, destination: IpAddr) -> bool {
         self.unchosen.as_ref().is_some_and(|unchosen| !unchosen.contains(&container))
             && !self.chosen.contains_key(&container)
             && !self.direct.contains(&destination)

@@ -58,7 +58,7 @@ pub use policy::{
     AddressSet, CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, FlowTuple, HostDirection,
     HostPolicy, HostRule, LabelUse, OpenPort, PolicyWarning, PublishedPortTable, RuleEvent, ServedPorts,
 };
-pub use rate::{DirectionRate, MAX_RATE, MIN_BURST, MIN_RATE, RateTable, SharedLimit};
+pub use rate::{DirectionRate, MAX_RATE, MIN_RATE, RateTable, SharedLimit};
 pub use reason::{DropReason, EngineCounters, TrafficCount};
 pub use step::{PathStep, StepOutcome};
 pub use tables::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};

@@ -28,7 +28,7 @@ pub const MAX_RATE: u64 = 1_000_000_000_000;
 /// The default burst is this much time's worth of traffic, but at least [`MIN_BURST`].
 const DEFAULT_BURST: Duration = Duration::from_millis(50);
 /// Two super-packets, in bytes: with less a TCP stream would not get up to its rate.
-pub const MIN_BURST: u64 = 128 * 1024;
+pub(crate) const MIN_BURST: u64 = 128 * 1024;
 
 /// How long a packet may wait, unless that is less than [`MIN_DEFERRED`] or more than [`MAX_DEFERRED`].
 const USUAL_DELAY_LIMIT: Duration = Duration::from_millis(50);
@@ -53,7 +53,7 @@ pub struct DirectionRate {
 impl DirectionRate {
     /// The burst in bytes; `None` without a bit rate.
     #[must_use]
-    pub fn burst_bytes(&self) -> Option<u64> {
+    pub(crate) fn burst_bytes(&self) -> Option<u64> {
         let bits = self.bits?;
         let default = (u128::from(bits) * DEFAULT_BURST.as_nanos() / 8 / u128::from(NANOS)) as u64;
         Some(self.burst.unwrap_or_else(|| default.max(MIN_BURST)))

@@ -105,7 +105,7 @@ impl DropReason {
 
     /// Whether the filter's rules refuse such packets.
     #[must_use]
-    pub fn is_denial(self) -> bool {
+    pub(crate) fn is_denial(self) -> bool {
         matches!(self, Self::PolicyDeny | Self::PolicyReject | Self::PolicyDefault | Self::PolicyRevoked)
     }
 }
@@ -169,12 +169,6 @@ impl EngineCounters {
         DropReason::ALL.iter().map(|reason| (*reason, self.dropped(*reason)))
     }
 
-    /// Packets dropped for any reason.
-    #[must_use]
-    pub fn total_dropped(&self) -> u64 {
-        self.dropped.iter().sum()
-    }
-
     /// Adds another engine's totals, to sum over workers.
     pub fn merge(&mut self, other: &Self) {
         for (own, theirs) in self.dropped.iter_mut().zip(other.dropped) {
@@ -211,7 +205,7 @@ mod tests {
         let mut b = a.clone();
         b.replies = 1;
         b.merge(&a);
-        assert_eq!((b.dropped(DropReason::TooBig), b.total_dropped(), b.replies), (4, 4, 1));
+        assert_eq!((b.dropped(DropReason::TooBig), b.replies), (4, 1));
         assert_eq!(b.outbound, TrafficCount { packets: 6, bytes: 9000 });
     }
 }

@@ -159,7 +159,7 @@ pub fn permanence_note(store: &Definitions, edits: &[DefinitionEdit], now_ms: u6
 ///
 /// # Errors
 /// Unless that is the case.
-pub fn check_idle(
+pub(crate) fn check_idle(
     store: &Definitions,
     kinds: &[DefinitionKind],
     unchanged_at_ms: Option<u64>,

@@ -5,7 +5,6 @@ use std::mem::{replace, take};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use overlay_control::ApiError;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_wire::HostId;
 use overlay_wire::policy::Selector;
@@ -26,8 +25,7 @@ use crate::services::{self, CatalogueManager, SavedServices};
 use crate::step_context::StepContext;
 use crate::zone::ZoneBuilder;
 use crate::{
-    ClockReading, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, PolicyChange, RevisionId, StartState,
-    TimedTask, host_addresses,
+    ClockReading, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, StartState, TimedTask, host_addresses,
 };
 
 /// The most steps of one recomputation. Each rarely runs more than twice, and the rest would stay due.
@@ -248,21 +246,6 @@ impl Director {
     pub fn request(&mut self, steps: &[DirectorStep]) {
         self.scheduler.mark(steps);
         self.scheduler.ignore_budget();
-    }
-
-    /// Commits a new revision of the cluster's policy at once. A driver that locks and saves first uses [`crate::policy_edit`].
-    ///
-    /// # Errors
-    /// When this host lacks the permission, or the request does not fit the revisions that there are.
-    pub fn change_policy(
-        &mut self,
-        request: PolicyChange,
-        gossip: &mut Gossip,
-        now: ClockReading,
-    ) -> Result<RevisionId, ApiError> {
-        self.parts.policy.handle_timeout(&mut self.scheduler, &mut self.out, now);
-        self.scheduler.ignore_budget();
-        self.parts.policy.publish(request, gossip, now)
     }
 
     /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_iteration`] once the result is applied.

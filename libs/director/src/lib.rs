@@ -43,7 +43,7 @@ mod view;
 mod zone;
 
 pub use director::{Director, SavedDirector};
-pub use edge::{EdgeReviewer, common_hosts};
+pub use edge::EdgeReviewer;
 pub use inputs::{ClockReading, DirectorHost, DirectorInput, StartState, host_addresses};
 pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
@@ -53,8 +53,7 @@ pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;
 pub use pod_policy::with_initial_pod_policy;
 pub use policy::{
-    PolicyChange, PolicyEdit, RevisionId, describe_origin, end_policy_trial, no_policy_right, plain_policy,
-    policy_edit, review_policy,
+    PolicyChange, PolicyEdit, RevisionId, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
 pub use proxy_requirements::{
     ListedName, ProxyListener, ProxyRequirements, PublicProxy, address_user, policy_warnings,

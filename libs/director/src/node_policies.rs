@@ -50,13 +50,13 @@ impl NodePolicies {
 
     /// Whether the policies can be applied to a pod: its namespace is known, or there are none.
     #[must_use]
-    pub fn can_judge(&self, pod: &Pod) -> bool {
+    pub(crate) fn can_judge(&self, pod: &Pod) -> bool {
         self.compiled.is_empty() || self.tables.as_ref().is_some_and(|it| it.namespaces.contains_key(&pod.namespace))
     }
 
     /// Whether the agent has switched policies off.
     #[must_use]
-    pub fn are_off(&self) -> bool {
+    pub(crate) fn are_off(&self) -> bool {
         self.is_current && self.tables.is_none()
     }
 

@@ -9,17 +9,15 @@ mod tests;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::ApiError;
 use overlay_dataplane::ServedPorts;
-use overlay_routing::gossip::{Gossip, GossipEvent};
+use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::{PolicyRefusal, PolicyTracker, read_rules, stored};
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::RevisionOrigin;
 use overlay_wire::policy::PolicySet;
 
 pub use self::change::{PolicyChange, PolicyEdit, RevisionId, no_policy_right, policy_edit};
-pub use self::file::{end_policy_trial, plain_policy, review_policy};
-use crate::definitions::refusal;
+pub use self::file::{plain_policy, review_policy};
 use crate::inputs::LocalHostInfo;
 use crate::pod_policy::PodPolicyManager;
 use crate::rules::{OverlayState, PolicyNames, host_policy};
@@ -192,18 +190,6 @@ impl PolicyRollout {
             self.rules = trial.parsed;
         }
         self.tracker.handle_outcome(trial.rules, outcome, now);
-    }
-
-    pub(crate) fn publish(
-        &self,
-        request: PolicyChange,
-        gossip: &mut Gossip,
-        now: ClockReading,
-    ) -> Result<RevisionId, ApiError> {
-        let PolicyEdit { edit, revision } = policy_edit(request, &self.tracker, gossip.definitions(), now)?;
-        let entries = gossip.sign_edits(vec![edit], now.unix_ms).map_err(|error| refusal(&error))?;
-        gossip.commit_definitions(entries, now.instant);
-        Ok(revision)
     }
 }
 

@@ -71,7 +71,7 @@ pub(crate) const PUBLIC_PORTS: [u16; 2] = [80, 443];
 impl ProxyRequirements {
     /// The ports of a listener, each with the addresses that lead to it.
     #[must_use]
-    pub fn ports_of(&self, listener: &ProxyListener) -> Vec<ProxyPort> {
+    pub(crate) fn ports_of(&self, listener: &ProxyListener) -> Vec<ProxyPort> {
         let public = self
             .public
             .iter()

@@ -26,7 +26,7 @@ impl KernelRelease {
     }
 
     /// Whether it drops joined UDP datagrams that end in a tunnel device.
-    pub fn loses_joined_udp_in_tunnels(self) -> bool {
+    pub(crate) fn loses_joined_udp_in_tunnels(self) -> bool {
         (Self(6, 2, 0)..Self(6, 8, 5)).contains(&self)
     }
 }

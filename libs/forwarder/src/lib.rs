@@ -12,7 +12,7 @@ pub mod counters;
 pub mod device;
 mod ebpf;
 pub mod fast_path;
-pub mod flow_events;
+mod flow_events;
 pub mod handshake;
 pub mod kernel;
 #[cfg(test)]
@@ -21,7 +21,7 @@ mod manual;
 pub mod mapped;
 pub mod neighbours;
 pub mod netlink;
-pub mod offers;
+mod offers;
 pub mod pages;
 pub mod peers;
 pub mod ping;

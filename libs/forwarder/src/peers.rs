@@ -103,7 +103,7 @@ impl SendPath {
     /// The bytes that go in front of each datagram.
     #[inline]
     #[must_use]
-    pub fn in_front(&self) -> &[u8] {
+    pub(crate) fn in_front(&self) -> &[u8] {
         self.header.as_ref().map_or(&[], |header| header)
     }
 }
@@ -213,7 +213,7 @@ impl PeerState {
     }
 
     /// Drops the pending packets that waited too long, and returns how many.
-    pub fn drop_aged(&mut self, now: Instant) -> u64 {
+    pub(crate) fn drop_aged(&mut self, now: Instant) -> u64 {
         let timeout = self.tunnel.as_ref().map(WireguardTunnel::pace).unwrap_or_default().pending_timeout();
         let mut dropped = 0;
         while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > timeout) {
@@ -224,7 +224,7 @@ impl PeerState {
     }
 
     /// Requests a session unless one was just requested; `send` returns whether the request fitted in the queue.
-    pub fn ask_for_session(&mut self, now: Instant, send: impl FnOnce() -> bool) {
+    pub(crate) fn ask_for_session(&mut self, now: Instant, send: impl FnOnce() -> bool) {
         let is_due = self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= ASK_EVERY);
         if is_due && send() {
             self.asked_at = Some(now);

@@ -169,13 +169,13 @@ pub fn padded_request((from, to): (IpAddr, IpAddr), id: u16, probe: EchoProbe, p
 
 /// Whether an echo reply answers a [`padded_request`].
 #[must_use]
-pub fn is_of_path(headers: &Headers) -> bool {
+pub(crate) fn is_of_path(headers: &Headers) -> bool {
     usize::from(headers.total_len - headers.l4_offset) > 8 + PAYLOAD
 }
 
 /// Identifier and sequence number of an echo reply.
 #[must_use]
-pub fn reply_ids(headers: &Headers, packet: &[u8]) -> Option<(u16, u16)> {
+pub(crate) fn reply_ids(headers: &Headers, packet: &[u8]) -> Option<(u16, u16)> {
     let Transport::Icmp(icmp) = headers.transport else { return None };
     let is_reply = matches!((headers.is_ipv4(), icmp.kind), (true, 0) | (false, 129));
     let at = usize::from(headers.l4_offset) + 6;

@@ -10,7 +10,7 @@ use crate::wireguard::DATA_OVERHEAD;
 /// The largest overhead (WireGuard over IPv6): 40 + 8 + 32 bytes.
 const LARGEST_OVERHEAD: u16 = 80;
 /// WireGuard pads to a multiple of this (WireGuard paper, section 5.4.6).
-pub const PADDING: usize = 16;
+pub(crate) const PADDING: usize = 16;
 
 /// Bytes that an encapsulation adds to an inner packet, outer IP header included.
 #[must_use]

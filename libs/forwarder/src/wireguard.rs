@@ -36,7 +36,7 @@ use getrandom::SysRng;
 use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
 use rand_core::UnwrapErr;
 
-pub use guard::{HandshakeGuard, HandshakeVerdict};
+pub(crate) use guard::{HandshakeGuard, HandshakeVerdict};
 use lanes::{CounterGaps, LaneLabel, LaneMessage, LocalLanes, OwnPortCheck, PeerLanes};
 pub use timers::RetryPace;
 use timers::{KeepaliveTimer, PendingInitiation, RetryStep};
@@ -45,7 +45,7 @@ use crate::aes::{AgreementDatagram, CompletedHandshake, KeyAgreement};
 use crate::clock::since_boot;
 
 /// Bytes that sealing adds: message header (16) and tag (16).
-pub const DATA_OVERHEAD: usize = 32;
+pub(crate) const DATA_OVERHEAD: usize = 32;
 /// Most bytes of any handshake message.
 pub const HANDSHAKE_MAX: usize = 148;
 /// Counters at or above this are refused (`RejectAfterMessages`).
@@ -385,7 +385,7 @@ impl WireguardTunnel {
     }
 
     /// Writes the next datagram about AES keys into `out`, and returns its length. To be called until `None`, with every tick.
-    pub fn poll_aes(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
+    pub(crate) fn poll_aes(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
         const { assert!(MESSAGE_BYTES + DATA_OVERHEAD <= HANDSHAKE_MAX) };
         if !self.has_session() {
             self.aes.handle_no_session(now);
@@ -401,7 +401,7 @@ impl WireguardTunnel {
     }
 
     /// Writes a handshake initiation into `out` unless one is under way. Returns its length.
-    pub fn initiate(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
+    pub(crate) fn initiate(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
         if self.initiation.is_some() {
             return None;
         }
@@ -466,7 +466,7 @@ impl WireguardTunnel {
     }
 
     /// Takes a message that the library queued while it had no session; call until `None` after a session came up.
-    pub fn take_queued(&mut self, out: &mut [u8]) -> Option<usize> {
+    pub(crate) fn take_queued(&mut self, out: &mut [u8]) -> Option<usize> {
         match self.tunn.decapsulate(None, &[], out) {
             TunnResult::WriteToNetwork(message) => Some(message.len()),
             _ => None,
@@ -636,7 +636,7 @@ fn open(tunn: &mut Tunn, datagram: &[u8], counter: u64, out: &mut [u8]) -> Resul
 /// The kind of a WireGuard message: 1 initiation, 2 response, 3 cookie reply, 4 data.
 #[inline]
 #[must_use]
-pub fn message_kind(datagram: &[u8]) -> Option<u8> {
+pub(crate) fn message_kind(datagram: &[u8]) -> Option<u8> {
     match datagram.first_chunk::<4>() {
         Some([kind @ 1..=4, 0, 0, 0]) => Some(*kind),
         _ => None,
@@ -646,7 +646,7 @@ pub fn message_kind(datagram: &[u8]) -> Option<u8> {
 /// The receiver index of a data message, response or cookie reply; its upper 24 bits name the peer.
 #[inline]
 #[must_use]
-pub fn receiver_index(datagram: &[u8]) -> Option<u32> {
+pub(crate) fn receiver_index(datagram: &[u8]) -> Option<u32> {
     let at = match message_kind(datagram)? {
         3 | 4 => 4,
         2 => 8,

@@ -195,7 +195,7 @@ fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Acce
 }
 
 /// Removes the headers by which a request could become another one after it was judged, as far as an enforced rule depends on them.
-pub fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
+pub(crate) fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
     let names = overrides(checks);
     if !names.is_empty() {
         remove_alike(headers, names);

@@ -63,7 +63,7 @@ fn closing_rule() -> Value {
 
 /// Returns those keys of [`closed`] that every release reads.
 #[must_use]
-pub fn closed_table(written: &KeyTable) -> KeyTable {
+pub(crate) fn closed_table(written: &KeyTable) -> KeyTable {
     let mut closed = written.clone();
     closed.retain(|key, value| match key.as_str() {
         "certificate" => matches!(value.as_str(), Some("files" | "inner" | "none")),
@@ -92,7 +92,7 @@ pub fn rules(site: &KeyTable) -> impl Iterator<Item = &KeyTable> {
 
 /// Returns the services and URLs in one key of a rule.
 #[must_use]
-pub fn targets_under<'a>(key: &str, value: &'a Value) -> Vec<&'a str> {
+pub(crate) fn targets_under<'a>(key: &str, value: &'a Value) -> Vec<&'a str> {
     match (key, value) {
         ("to", Value::Object(weights)) => weights.keys().map(String::as_str).collect(),
         ("to", _) => items(value).iter().filter_map(Value::as_str).collect(),

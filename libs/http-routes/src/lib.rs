@@ -41,7 +41,7 @@ pub mod proxy;
 pub mod proxy_protocol;
 pub mod public_names;
 mod readings;
-pub mod reason;
+mod reason;
 pub mod respond;
 pub mod rewrite;
 pub mod rule;

@@ -28,7 +28,7 @@ const CRITERIA: [&str; 5] =
 
 /// The positions of a site's rules, each list in the order of precedence.
 #[derive(Debug, Default)]
-pub struct RuleIndex {
+pub(crate) struct RuleIndex {
     exact: BTreeMap<Box<str>, Vec<usize>>,
     regex: Vec<usize>,
     prefixes: BTreeMap<Box<str>, Vec<usize>>,

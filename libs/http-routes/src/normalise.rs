@@ -19,7 +19,7 @@ use crate::headers::{is_proxy_login, remove_where};
 use crate::reason::Reason;
 
 /// The most bytes of a path that rules are matched against. In [`request`], the query counts too.
-pub const MAX_TARGET_BYTES: usize = 16 * 1024;
+pub(crate) const MAX_TARGET_BYTES: usize = 16 * 1024;
 /// The most fields that [`request`] accepts.
 pub const MAX_FIELDS: usize = 100;
 
@@ -217,7 +217,7 @@ pub fn path(given: &str) -> Result<Cow<'_, str>, Reason> {
 ///
 /// # Errors
 /// When one of them has a dot segment, by which it could climb out of its rule.
-pub fn other_readings(path: &str) -> Result<Vec<String>, Reason> {
+pub(crate) fn other_readings(path: &str) -> Result<Vec<String>, Reason> {
     if !path.bytes().any(|byte| byte == b'%' || byte == b';') {
         return Ok(Vec::new());
     }

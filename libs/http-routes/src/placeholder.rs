@@ -19,7 +19,7 @@ pub fn original(subject: SitesEntryKind, text: &str) -> Option<&str> {
 
 /// Returns the key under which a placeholder carries its definition. Its real value is never a table.
 #[must_use]
-pub fn carrier_key(subject: SitesEntryKind) -> Option<&'static str> {
+pub(crate) fn carrier_key(subject: SitesEntryKind) -> Option<&'static str> {
     match subject {
         SitesEntryKind::Site | SitesEntryKind::Delegation | SitesEntryKind::Service => Some("rule"),
         SitesEntryKind::Proxy => Some("hosts"),

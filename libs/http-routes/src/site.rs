@@ -30,7 +30,7 @@ use crate::values::{CertificateList, RuleTarget, ValidationError};
 /// The value of `hosts` that allows every host.
 pub const ALL_HOSTS: &str = "all";
 /// The keys that say where a request goes. A rule that has one inherits none of them.
-pub const DESTINATIONS: [&str; 3] = ["to", "redirect", "respond"];
+pub(crate) const DESTINATIONS: [&str; 3] = ["to", "redirect", "respond"];
 
 /// The keys of a definition.
 pub type KeyTable = Map<String, Value>;

@@ -59,7 +59,7 @@ impl PacketMark {
     /// Returns the mark of replies that another engine's container sends to one of ours. It differs from that of containers in one bit of
     /// the signature.
     #[must_use]
-    pub fn of_bridge_replies(config: &PlumbingConfig) -> Self {
+    pub(crate) fn of_bridge_replies(config: &PlumbingConfig) -> Self {
         let Self { value, mask } = Self::of_containers(config);
         let free = 0x7f00_0000 & !Self::of_bit(config.mark_container).mask & !config.mark_socket;
         Self { value: value ^ (1 << free.trailing_zeros()), mask }
@@ -68,7 +68,7 @@ impl PacketMark {
     /// Returns the mark of what the host sends to a container through the daemon: calls to a port under rules about requests, and replies
     /// on a diverted connection. It differs from that of containers in the next bit of the signature.
     #[must_use]
-    pub fn of_guarded(config: &PlumbingConfig) -> Self {
+    pub(crate) fn of_guarded(config: &PlumbingConfig) -> Self {
         let Self { value, mask } = Self::of_containers(config);
         let free = 0x7f00_0000 & !Self::of_bit(config.mark_container).mask & !config.mark_socket;
         Self { value: value ^ (1 << (free & (free - 1)).trailing_zeros()), mask }
@@ -77,7 +77,7 @@ impl PacketMark {
     /// Returns the mark that has this bit and no other in its hexadecimal digit. Cilium counts through a whole digit, so half of its marks
     /// have any one bit of it.
     #[must_use]
-    pub fn of_bit(bit: u32) -> Self {
+    pub(crate) fn of_bit(bit: u32) -> Self {
         Self { value: bit, mask: 0xf << (bit.trailing_zeros() & 0x1c) }
     }
 }
@@ -279,7 +279,7 @@ pub fn routes(
 
 /// Takes the host's own networks out of table O. A learned prefix inside one gets no route; one inside a learned prefix gets a `throw`
 /// route, after which the host's own tables are asked.
-pub fn exclude_host_networks(
+pub(crate) fn exclude_host_networks(
     routes: &mut BTreeMap<RouteKey, IpRouteSpec>,
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
@@ -298,7 +298,7 @@ pub fn exclude_host_networks(
 
 /// The prefixes that table O routes into the overlay: the pool, own and learned prefixes, and ranges of virtual addresses.
 #[must_use]
-pub fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
+pub(crate) fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
     let fixed: BTreeSet<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
     let widest = fixed.iter().filter(|p| !fixed.iter().any(|wider| wider != *p && wider.covers(p)));
     let virtuals = learned.virtuals.iter().filter(|range| uses(config, IpFamily::of(range.addr())));
@@ -309,7 +309,7 @@ pub fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) ->
 /// is not among them, in whole or in the usual parts: the table is asked before `main`, and the host would no longer answer anybody
 /// outside.
 #[must_use]
-pub fn learned_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
+pub(crate) fn learned_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
     let is_led = |prefix: &&Prefix| {
         let behind = if learned.spokes.contains(prefix) { &[] } else { &learned.announced[..] };
         let mut others = config.pool.iter().chain(&config.own_prefixes).chain(behind);
@@ -335,7 +335,7 @@ pub fn gateway_address(config: &PlumbingConfig, family: IpFamily) -> Option<IpAd
 
 /// The host address of a family.
 #[must_use]
-pub fn source_for(config: &PlumbingConfig, family: IpFamily) -> Option<IpAddr> {
+pub(crate) fn source_for(config: &PlumbingConfig, family: IpFamily) -> Option<IpAddr> {
     config.host_addresses.iter().copied().find(|addr| IpFamily::of(*addr) == family)
 }
 

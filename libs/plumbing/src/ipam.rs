@@ -257,7 +257,7 @@ impl AddressSpace {
     ///
     /// # Errors
     /// When `within` is not of this host, or every address of it is taken.
-    pub fn allocate_within(&self, within: &Prefix) -> Result<AddressGrant, PlumbingError> {
+    pub(crate) fn allocate_within(&self, within: &Prefix) -> Result<AddressGrant, PlumbingError> {
         if !self.own.iter().any(|own| own.covers(within)) {
             return Err(PlumbingError::NotOwnPrefix(*within));
         }
@@ -272,7 +272,7 @@ impl AddressSpace {
     ///
     /// # Errors
     /// When `within` is not of this host, or every address of it is taken or another network's.
-    pub fn allocate_part(
+    pub(crate) fn allocate_part(
         &self,
         network: &str,
         pool: &[Prefix],
@@ -294,7 +294,7 @@ impl AddressSpace {
 
     /// A block for a network that needs one: the uppermost that is free.
     #[must_use]
-    pub fn carve(&self, network: &str, pool: &[Prefix], ipv4: bool) -> Option<Prefix> {
+    pub(crate) fn carve(&self, network: &str, pool: &[Prefix], ipv4: bool) -> Option<Prefix> {
         self.check_block_count(network, 1).ok()?;
         let own = self.own.iter().filter(|prefix| prefix.is_ipv4() == ipv4);
         own.into_iter().find_map(|prefix| self.candidate_blocks(prefix, pool).find(|block| self.is_free(prefix, block)))

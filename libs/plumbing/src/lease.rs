@@ -32,7 +32,7 @@ pub const VERSION: u32 = 1;
 pub const COOLDOWN: Duration = Duration::from_secs(60);
 
 /// How long a caller may take between `prepare` and `commit`.
-pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stage in a lease's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,7 +178,7 @@ impl Lease {
 
     /// Whether the state is older than `age`; a clock that was set back counts as young.
     #[must_use]
-    pub fn older_than(&self, age: Duration, now: SystemTime) -> bool {
+    pub(crate) fn older_than(&self, age: Duration, now: SystemTime) -> bool {
         unix(now).saturating_sub(self.changed_unix) >= age.as_secs()
     }
 }
@@ -312,7 +312,7 @@ impl LeaseStore {
     }
 
     /// Every lease that is not cooling, in order of their names.
-    pub fn all_live(&self) -> impl Iterator<Item = &Lease> {
+    pub(crate) fn all_live(&self) -> impl Iterator<Item = &Lease> {
         self.live.values()
     }
 
@@ -373,7 +373,7 @@ impl LeaseStore {
     /// Says whether an address is cooling down after this caller had it. An engine is recognised by the owner alone, because a recreated
     /// container has a new id. An endpoint that a person made is recognised by its name.
     #[must_use]
-    pub fn may_reuse(&self, address: IpAddr, name: &str, owner: Option<&str>) -> bool {
+    pub(crate) fn may_reuse(&self, address: IpAddr, name: &str, owner: Option<&str>) -> bool {
         let had: Vec<&Lease> = self.iter().filter(|lease| lease.addresses.contains(&address)).collect();
         let is_its = |lease: &&Lease| {
             lease.state == LeaseState::Cooling
@@ -385,7 +385,7 @@ impl LeaseStore {
 
     /// A number that no lease of this host has had: never below the clock, never one in use.
     #[must_use]
-    pub fn next_id(&self, now: SystemTime) -> u64 {
+    pub(crate) fn next_id(&self, now: SystemTime) -> u64 {
         let used = self.iter().map(|lease| lease.id).max().unwrap_or(0);
         (unix(now) << 16).max(used + 1)
     }
@@ -424,7 +424,7 @@ impl LeaseStore {
     ///
     /// # Errors
     /// When a file cannot be written; then that lease stands as it was.
-    pub fn clamp_timestamps(&mut self, now: SystemTime) -> Result<(), PlumbingError> {
+    pub(crate) fn clamp_timestamps(&mut self, now: SystemTime) -> Result<(), PlumbingError> {
         let is_ahead = |lease: &&Lease| lease.state != LeaseState::Committed && lease.changed_unix > unix(now);
         let ahead: Vec<Lease> = self.iter().filter(is_ahead).cloned().collect();
         ahead.into_iter().try_for_each(|lease| self.save(Lease { changed_unix: unix(now), ..lease }))

@@ -37,7 +37,7 @@ struct StoredNames {
 
 /// The names by lease.
 #[derive(Debug)]
-pub struct GivenNames {
+pub(crate) struct GivenNames {
     path: PathBuf,
     file: NamesFile,
 }
@@ -47,7 +47,7 @@ impl GivenNames {
     ///
     /// # Errors
     /// When the file cannot be read, is damaged or of a newer release.
-    pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
+    pub(crate) fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let path = state_dir.join("names.json");
         let file = match std::fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
@@ -59,7 +59,7 @@ impl GivenNames {
 
     /// The names of a lease, in the order in which they were given. The first is the one to show.
     #[must_use]
-    pub fn of(&self, lease: u64) -> &[String] {
+    pub(crate) fn of(&self, lease: u64) -> &[String] {
         self.file.names.get(&lease).map_or(&[], Vec::as_slice)
     }
 
@@ -81,7 +81,7 @@ impl GivenNames {
     ///
     /// # Errors
     /// When a name is not valid, there are too many, or the file cannot be written; then nothing has changed.
-    pub fn set(&mut self, lease: u64, names: &[String]) -> Result<bool, PlumbingError> {
+    pub(crate) fn set(&mut self, lease: u64, names: &[String]) -> Result<bool, PlumbingError> {
         let bad = |name: &str, why| PlumbingError::BadDnsName { name: name.chars().take(80).collect(), why };
         let mut labels = Vec::with_capacity(names.len());
         for name in names {
@@ -112,7 +112,7 @@ impl GivenNames {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn retain(&mut self, is_live: impl Fn(u64) -> bool) -> Result<(), PlumbingError> {
+    pub(crate) fn retain(&mut self, is_live: impl Fn(u64) -> bool) -> Result<(), PlumbingError> {
         if self.file.names.keys().chain(self.file.servers.keys()).all(|lease| is_live(*lease)) {
             return Ok(());
         }

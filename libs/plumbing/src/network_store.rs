@@ -19,7 +19,7 @@ use crate::lease::write_durably;
 const VERSION: u32 = 1;
 
 /// The most addresses that can be reserved.
-pub const MAX_RESERVED: usize = 4096;
+pub(crate) const MAX_RESERVED: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct NetworkStoreFile {
@@ -132,7 +132,11 @@ impl NetworkStore {
     ///
     /// # Errors
     /// When a network is unknown, there are too many blocks, or the file cannot be written; then nothing has changed.
-    pub fn replace_blocks(&mut self, removed: &[Prefix], added: &[(String, Prefix)]) -> Result<(), PlumbingError> {
+    pub(crate) fn replace_blocks(
+        &mut self,
+        removed: &[Prefix],
+        added: &[(String, Prefix)],
+    ) -> Result<(), PlumbingError> {
         let mut next = self.content.clone();
         for network in next.networks.values_mut() {
             network.blocks.retain(|block| !removed.contains(block));
@@ -147,7 +151,7 @@ impl NetworkStore {
 
     /// Drops blocks that lie outside the host's prefixes now. Returns whether there were any. If the file cannot be written, the next
     /// change saves this one too.
-    pub fn drop_foreign_blocks(&mut self, own: &[Prefix]) -> bool {
+    pub(crate) fn drop_foreign_blocks(&mut self, own: &[Prefix]) -> bool {
         let mut next = self.content.clone();
         for network in next.networks.values_mut() {
             network.blocks.retain(|block| own.iter().any(|prefix| prefix.covers(block)));

@@ -97,7 +97,7 @@ pub(super) fn bindings(attachments: &[VethAttachment], is_selected: impl Fn(&IpA
 
 /// Tables that are installed together and compared together.
 #[derive(Debug)]
-pub struct NftTableSet {
+pub(crate) struct NftTableSet {
     /// Their purpose, for messages.
     pub what: &'static str,
     /// Family and name of each.
@@ -130,31 +130,31 @@ fn count_chains_and_comments(text: &str) -> (usize, usize) {
 impl NftTableSet {
     /// Starts with the tables assumed absent.
     #[must_use]
-    pub fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
+    pub(crate) fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
         Self { what, tables, installed: None, changes_parts: false, is_outdated: false }
     }
 
     /// Lets a new script replace only the chains and sets that differ. For a single table.
     #[must_use]
-    pub fn changing_parts(self) -> Self {
+    pub(crate) fn changing_parts(self) -> Self {
         Self { changes_parts: true, ..self }
     }
 
     /// Whether this process has installed the tables.
     #[must_use]
-    pub fn is_installed(&self) -> bool {
+    pub(crate) fn is_installed(&self) -> bool {
         self.installed.is_some()
     }
 
     /// Whether the latest script is active, as far as is known.
     #[must_use]
-    pub fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         self.is_installed() && !self.is_outdated
     }
 
     /// Whether tables were installed whole and have not been listed.
     #[must_use]
-    pub fn needs_listing(&self) -> bool {
+    pub(crate) fn needs_listing(&self) -> bool {
         self.installed.as_ref().is_some_and(|installed| installed.listing.is_none() && !installed.is_patched)
     }
 
@@ -168,7 +168,7 @@ impl NftTableSet {
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses the script; then nothing has changed.
-    pub fn ensure(
+    pub(crate) fn ensure(
         &mut self,
         script: impl Into<NftScript>,
         verification: TableVerification,
@@ -231,7 +231,7 @@ impl NftTableSet {
     ///
     /// # Errors
     /// When `nft` cannot be run.
-    pub fn cache_listing(&mut self) -> Result<(), PlumbingError> {
+    pub(crate) fn cache_listing(&mut self) -> Result<(), PlumbingError> {
         let Some(InstalledScript { script, listing: None, .. }) = &self.installed else { return Ok(()) };
         let generation = generation();
         // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
@@ -255,7 +255,7 @@ impl NftTableSet {
     ///
     /// # Errors
     /// When `nft` cannot be run.
-    pub fn list(&self) -> Result<Option<String>, PlumbingError> {
+    pub(crate) fn list(&self) -> Result<Option<String>, PlumbingError> {
         let mut text = String::new();
         // One process for each: `nft` lists nothing in a batch.
         for (family, name) in &self.tables {
@@ -275,7 +275,7 @@ impl NftTableSet {
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses.
-    pub fn remove(&mut self) -> Result<(), PlumbingError> {
+    pub(crate) fn remove(&mut self) -> Result<(), PlumbingError> {
         self.installed = None;
         let mut script = String::new();
         for (family, name) in &self.tables {
@@ -316,7 +316,7 @@ fn without_dynamic_elements(listing: &str) -> String {
 
 /// Whether installed tables are compared with the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TableVerification {
+pub(crate) enum TableVerification {
     /// They are assumed to be unchanged.
     Skip,
     /// They are compared.

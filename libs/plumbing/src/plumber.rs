@@ -314,13 +314,13 @@ impl Plumber {
 
     /// Says whether any link stays down because its tables are not active.
     #[must_use]
-    pub fn has_unguarded(&self) -> bool {
+    pub(crate) fn has_unguarded(&self) -> bool {
         self.links.has_unguarded()
     }
 
     /// Says whether there is work that no caller waits for, to be done when the thread is idle.
     #[must_use]
-    pub fn has_idle_work(&self) -> bool {
+    pub(crate) fn has_idle_work(&self) -> bool {
         self.shortcut.is_due() || self.needs_listing()
     }
 
@@ -333,17 +333,17 @@ impl Plumber {
 
     /// The earliest time for [`Self::do_idle_work`].
     #[must_use]
-    pub fn idle_work_not_before(&self) -> Option<std::time::Instant> {
+    pub(crate) fn idle_work_not_before(&self) -> Option<std::time::Instant> {
         self.shortcut.kept_until()
     }
 
     /// Notes that another program has changed nft. No further link gets the shortcut before the firewalls are read again.
-    pub fn note_firewall_change(&mut self) {
+    pub(crate) fn note_firewall_change(&mut self) {
         self.shortcut.note_firewall_change();
     }
 
     /// Does the work that no caller waits for: applies the shortcut and lists new tables.
-    pub fn do_idle_work(&mut self) {
+    pub(crate) fn do_idle_work(&mut self) {
         self.shortcut.apply();
         if self.needs_listing() {
             self.cache_table_listings();
@@ -351,7 +351,7 @@ impl Plumber {
     }
 
     /// Lists the tables that have changed since the last call, for later comparison.
-    pub fn cache_table_listings(&mut self) {
+    pub(crate) fn cache_table_listings(&mut self) {
         self.guards.cache_listings();
         self.publisher.cache_listing();
         self.external.cache_listing();
@@ -373,7 +373,7 @@ impl Plumber {
     ///
     /// # Errors
     /// All steps that failed.
-    pub async fn remove_all(&mut self) -> Result<(), TeardownErrors> {
+    pub(crate) async fn remove_all(&mut self) -> Result<(), TeardownErrors> {
         self.footprints.register(&self.config);
         let leased = self.endpoints.leases().iter().map(|lease| lease.host_ifname.clone()).collect();
         // Forwarding ends before the guard does.
@@ -395,7 +395,7 @@ impl Plumber {
 // Routes and policy.
 impl Plumber {
     /// Keeps the routes into the overlay that an earlier run left, until [`Self::set_routes`] replaces them.
-    pub async fn adopt_routes(&mut self) {
+    pub(crate) async fn adopt_routes(&mut self) {
         self.routing.adopt().await;
         // Such routes do not outlive a boot, so the interface indexes in a shortcut are still right.
         if !self.routing.learned().remote.is_empty() {
@@ -409,7 +409,7 @@ impl Plumber {
     }
 
     /// Sets the learned routes. They take effect with the next reconcile.
-    pub fn set_routes(&mut self, learned: LearnedRoutes) {
+    pub(crate) fn set_routes(&mut self, learned: LearnedRoutes) {
         self.addresses.set_cluster_networks(learned.networks.clone());
         self.external.set(learned.external_ports.as_ref());
         self.edge.set(learned.edge.as_ref());
@@ -434,7 +434,7 @@ impl Plumber {
 
     /// Says whether a peer has a prefix outside the pool, in which case every change to the host's own routes matters.
     #[must_use]
-    pub fn depends_on_host_routes(&self) -> bool {
+    pub(crate) fn depends_on_host_routes(&self) -> bool {
         self.routing.depends_on_host_routes()
     }
 
@@ -458,18 +458,18 @@ impl Plumber {
 
     /// The fallback of a shortcut that the kernel has refused. It is installed outside reconciles, so they do not report it.
     #[must_use]
-    pub fn shortcut_fallback(&self) -> Option<Problem> {
+    pub(crate) fn shortcut_fallback(&self) -> Option<Problem> {
         self.shortcut.fallback_problem()
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
     #[must_use]
-    pub fn has_firewall_problems(&self) -> bool {
+    pub(crate) fn has_firewall_problems(&self) -> bool {
         self.firewalls.has_problems()
     }
 
     /// Sets the policy between containers and this host. It takes effect with the next reconcile. The initial policy has no rules.
-    pub fn set_host_policy(&mut self, policy: &HostPolicy) {
+    pub(crate) fn set_host_policy(&mut self, policy: &HostPolicy) {
         self.guards.set_host_policy(policy);
     }
 
@@ -507,7 +507,7 @@ impl Plumber {
     }
 
     /// Prepares several endpoints with a single reconcile, and also returns its problems if it ran.
-    pub async fn prepare_all(
+    pub(crate) async fn prepare_all(
         &mut self,
         requests: &[EndpointRequest],
     ) -> (Vec<Result<Lease, PlumbingError>>, Option<Vec<Problem>>) {
@@ -736,7 +736,7 @@ impl Plumber {
     }
 
     /// Redirects containers' queries for this host to the daemon's own servers.
-    pub async fn set_servers(&mut self, servers: Vec<OwnServer>) {
+    pub(crate) async fn set_servers(&mut self, servers: Vec<OwnServer>) {
         self.publisher.set_servers(servers);
         // DNS queries are dropped until the new rules are in place. After that, one on an old flow would be refused.
         self.publisher.forget_earlier_servers();

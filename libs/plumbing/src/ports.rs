@@ -9,7 +9,7 @@ mod recent;
 pub mod table;
 pub(crate) mod tracked;
 
-pub use recent::{EndedPort, RecentPorts};
+pub(crate) use recent::{EndedPort, RecentPorts};
 pub(crate) use tracked::forget_of_any_protocol;
 pub use tracked::{KernelFlow, forget, visit_flows};
 
@@ -36,7 +36,7 @@ const FREE: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A published port with the lease it ends with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortPublication {
+pub(crate) struct PortPublication {
     /// The port as the API shows it.
     #[serde(flatten)]
     pub port: PublishedPort,
@@ -53,7 +53,7 @@ struct PortsFile {
 
 /// The published ports of this host.
 #[derive(Debug, Clone)]
-pub struct PortStore {
+pub(crate) struct PortStore {
     path: PathBuf,
     ports: Vec<PortPublication>,
     /// Those that ended with their link; not kept on disk.
@@ -65,7 +65,7 @@ impl PortStore {
     ///
     /// # Errors
     /// When the file cannot be read, is damaged or of a newer release.
-    pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
+    pub(crate) fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let path = state_dir.join("ports.json");
         let ports = match std::fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
@@ -76,13 +76,13 @@ impl PortStore {
     }
 
     /// Every published port, in the order they were added.
-    pub fn iter(&self) -> impl Iterator<Item = &PortPublication> + Clone {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PortPublication> + Clone {
         self.ports.iter()
     }
 
     /// The published port that equals a request, if any.
     #[must_use]
-    pub fn same(&self, request: &PublishRequest, host_ip: Option<IpAddr>) -> Option<&PublishedPort> {
+    pub(crate) fn same(&self, request: &PublishRequest, host_ip: Option<IpAddr>) -> Option<&PublishedPort> {
         let is_same = |port: &&PublishedPort| {
             port.owner == request.owner
                 && port.host_ip == host_ip
@@ -95,7 +95,7 @@ impl PortStore {
 
     /// The published port that conflicts with a new one.
     #[must_use]
-    pub fn conflicting_port(
+    pub(crate) fn conflicting_port(
         &self,
         host_ip: Option<IpAddr>,
         ipv4: bool,
@@ -116,7 +116,7 @@ impl PortStore {
     ///
     /// # Errors
     /// When none is free.
-    pub fn free(
+    pub(crate) fn free(
         &self,
         request: &PublishRequest,
         host_ip: Option<IpAddr>,
@@ -139,7 +139,7 @@ impl PortStore {
     ///
     /// # Errors
     /// When there are too many.
-    pub fn add(&mut self, publication: PortPublication) -> Result<(), PlumbingError> {
+    pub(crate) fn add(&mut self, publication: PortPublication) -> Result<(), PlumbingError> {
         if self.ports.len() >= MAX_PORTS {
             return Err(PlumbingError::TooManyPorts(MAX_PORTS));
         }
@@ -148,7 +148,7 @@ impl PortStore {
     }
 
     /// Removes ports from this list without saving it. Returns whether there were any.
-    pub fn withdraw(&mut self, is_selected: impl Fn(&PublishedPort) -> bool) -> bool {
+    pub(crate) fn withdraw(&mut self, is_selected: impl Fn(&PublishedPort) -> bool) -> bool {
         let before = self.ports.len();
         self.ports.retain(|one| !is_selected(&one.port));
         self.ports.len() < before
@@ -158,7 +158,7 @@ impl PortStore {
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn adopt(&mut self, other: Self) -> Result<(), PlumbingError> {
+    pub(crate) fn adopt(&mut self, other: Self) -> Result<(), PlumbingError> {
         self.replace(other.ports)
     }
 
@@ -166,7 +166,7 @@ impl PortStore {
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn remove(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
+    pub(crate) fn remove(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
         self.retain(|one| !selector.matches(&one.port))
     }
 
@@ -174,7 +174,10 @@ impl PortStore {
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn retain(&mut self, keep: impl Fn(&PortPublication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
+    pub(crate) fn retain(
+        &mut self,
+        keep: impl Fn(&PortPublication) -> bool,
+    ) -> Result<Vec<PublishedPort>, PlumbingError> {
         let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
         if !gone.is_empty() {
             self.replace(retained)?;
@@ -192,13 +195,13 @@ impl PortStore {
 
     /// The packet path's view of the published ports.
     #[must_use]
-    pub fn published_port_table(&self, config: &PlumbingConfig) -> PublishedPortTable {
+    pub(crate) fn published_port_table(&self, config: &PlumbingConfig) -> PublishedPortTable {
         published(self.ports.iter().map(|one| &one.port), &config.host_addresses, service_addresses(config))
     }
 
     /// The interfaces that must accept replies to the host's loopback addresses.
     #[must_use]
-    pub fn loopback_interfaces(&self, config: &PlumbingConfig, attachments: &[VethAttachment]) -> Vec<String> {
+    pub(crate) fn loopback_interfaces(&self, config: &PlumbingConfig, attachments: &[VethAttachment]) -> Vec<String> {
         let reached = self
             .ports
             .iter()

@@ -14,7 +14,7 @@ use crate::PlumbingError;
 use crate::ipam::{AddressGrant, AddressSpace, BlockSupply, IpamOwner};
 
 /// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
-pub const MAX_REMEMBERED: usize = 2048;
+pub(crate) const MAX_REMEMBERED: usize = 2048;
 /// The longest name of a container's identity, in bytes.
 const MAX_IDENTITY_BYTES: usize = 1024;
 /// The number of blocks up to which a network takes small ones to spare remembered addresses. The rest is left for growth.

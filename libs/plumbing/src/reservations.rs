@@ -25,7 +25,7 @@ pub const DEVICE_OWNER: &str = "device";
 /// Whether an address is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ReservationState {
+pub(crate) enum ReservationState {
     /// Its owner has it.
     #[serde(rename = "held")]
     Reserved,
@@ -35,7 +35,7 @@ pub enum ReservationState {
 
 /// One reserved address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressReservation {
+pub(crate) struct AddressReservation {
     version: u32,
     /// The address.
     pub address: IpAddr,
@@ -60,7 +60,7 @@ fn kind(owner: &str) -> &str {
 
 /// All addresses that plugins have reserved on this host.
 #[derive(Debug)]
-pub struct PluginReservations {
+pub(crate) struct PluginReservations {
     directory: PathBuf,
     known: BTreeMap<IpAddr, AddressReservation>,
 }
@@ -70,7 +70,7 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When the directory cannot be made or read, or a file is damaged or of a newer release.
-    pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
+    pub(crate) fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let directory = state_dir.join("held");
         fs::create_dir_all(&directory).map_err(PlumbingError::file("create", &directory))?;
         let mut known = BTreeMap::new();
@@ -90,7 +90,7 @@ impl PluginReservations {
     }
 
     /// Lists every address that is reserved or cooling down, with its owner.
-    pub fn taken(&self, now: SystemTime) -> impl Iterator<Item = (IpAddr, IpamOwner)> {
+    pub(crate) fn taken(&self, now: SystemTime) -> impl Iterator<Item = (IpAddr, IpamOwner)> {
         self.known.values().map(move |entry| {
             let since = unix(now).saturating_sub(entry.changed_unix);
             let owner = match entry.state {
@@ -107,7 +107,7 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When its file cannot be removed.
-    pub fn end_cooldown(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
+    pub(crate) fn end_cooldown(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
         if self.known.get(&address).is_some_and(|entry| entry.state == ReservationState::Cooling) {
             self.remove(address)?;
         }
@@ -127,26 +127,26 @@ impl PluginReservations {
 
     /// Says whether an address is reserved for an owner of the same kind, who may give it to an endpoint.
     #[must_use]
-    pub fn is_reserved_by(&self, address: IpAddr, owner: Option<&str>) -> bool {
+    pub(crate) fn is_reserved_by(&self, address: IpAddr, owner: Option<&str>) -> bool {
         let entry = self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved);
         entry.is_some_and(|entry| owner.is_some_and(|owner| kind(owner) == kind(&entry.owner)))
     }
 
     /// Says whether an address is reserved or cooling down.
     #[must_use]
-    pub fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.known.contains_key(&address)
     }
 
     /// Says whether an address is cooling down after this owner released it.
     #[must_use]
-    pub fn may_reuse(&self, address: IpAddr, owner: &str) -> bool {
+    pub(crate) fn may_reuse(&self, address: IpAddr, owner: &str) -> bool {
         self.known.get(&address).is_some_and(|entry| entry.state == ReservationState::Cooling && entry.owner == owner)
     }
 
     /// Says whether an address is cooling down after an owner of the same kind released it. Engines recreate a network with its old gateway.
     #[must_use]
-    pub fn may_reuse_as_same_kind(&self, address: IpAddr, owner: &str) -> bool {
+    pub(crate) fn may_reuse_as_same_kind(&self, address: IpAddr, owner: &str) -> bool {
         let known = self.known.get(&address).filter(|entry| entry.state == ReservationState::Cooling);
         known.is_some_and(|entry| kind(&entry.owner) == kind(owner))
     }
@@ -155,7 +155,13 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn reserve(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<HeldAddress, PlumbingError> {
+    #[cfg(test)]
+    pub(crate) fn reserve(
+        &mut self,
+        address: IpAddr,
+        owner: &str,
+        now: SystemTime,
+    ) -> Result<HeldAddress, PlumbingError> {
         self.reserve_for(address, owner, None, now)
     }
 
@@ -184,7 +190,7 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When a file cannot be written.
-    pub fn assign_network(&mut self, owner: &str, network: &str) -> Result<(), PlumbingError> {
+    pub(crate) fn assign_network(&mut self, owner: &str, network: &str) -> Result<(), PlumbingError> {
         let owned =
             self.known.values().filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
         let owned: Vec<AddressReservation> = owned.cloned().collect();
@@ -199,7 +205,7 @@ impl PluginReservations {
     /// Returns the networks for which owners were assigned parts of prefixes. They keep their blocks, because containers return to
     /// addresses in them.
     #[must_use]
-    pub fn assigned_networks(&self) -> BTreeSet<String> {
+    pub(crate) fn assigned_networks(&self) -> BTreeSet<String> {
         let reserved = self.known.values().filter(|entry| entry.state == ReservationState::Reserved);
         reserved.filter_map(|entry| entry.network.clone()).collect()
     }
@@ -208,7 +214,8 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When the file cannot be written; then it is still reserved.
-    pub fn release(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<bool, PlumbingError> {
+    #[cfg(test)]
+    pub(crate) fn release(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<bool, PlumbingError> {
         self.release_for(address, owner, None, now)
     }
 
@@ -236,7 +243,7 @@ impl PluginReservations {
     ///
     /// # Errors
     /// When a file cannot be removed or written.
-    pub fn expire(&mut self, now: SystemTime) -> Result<Vec<IpAddr>, PlumbingError> {
+    pub(crate) fn expire(&mut self, now: SystemTime) -> Result<Vec<IpAddr>, PlumbingError> {
         let ahead: Vec<AddressReservation> =
             self.known.values().filter(|entry| entry.changed_unix > unix(now)).cloned().collect();
         for entry in ahead {
@@ -275,7 +282,7 @@ impl PluginReservations {
 
     /// Lists the addresses that are reserved now.
     #[must_use]
-    pub fn list(&self, now: SystemTime) -> Vec<HeldAddress> {
+    pub(crate) fn list(&self, now: SystemTime) -> Vec<HeldAddress> {
         let reserved = self.known.values().filter(|entry| entry.state == ReservationState::Reserved);
         reserved
             .map(|entry| HeldAddress {

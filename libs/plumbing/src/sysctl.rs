@@ -139,13 +139,13 @@ impl Sysctl {
 
     /// Says whether IPv6 is switched off on an interface; `default` stands for those that are yet to be made.
     #[must_use]
-    pub fn is_ipv6_off(&self, interface: &str) -> bool {
+    pub(crate) fn is_ipv6_off(&self, interface: &str) -> bool {
         self.get(&ipv6_switch(interface)).is_some_and(|value| value != "0")
     }
 
     /// Says whether a new interface has IPv6, or can be given it from here.
     #[must_use]
-    pub fn new_links_get_ipv6(&self) -> bool {
+    pub(crate) fn new_links_get_ipv6(&self) -> bool {
         let switch = self.root.join(ipv6_switch("default"));
         switch.exists() && (!self.is_ipv6_off("default") || fs::File::options().write(true).open(switch).is_ok())
     }
@@ -154,7 +154,7 @@ impl Sysctl {
     ///
     /// # Errors
     /// When the settings are read-only.
-    pub fn switch_ipv6_on(&self, interface: &str) -> std::io::Result<()> {
+    pub(crate) fn switch_ipv6_on(&self, interface: &str) -> std::io::Result<()> {
         fs::write(self.root.join(ipv6_switch(interface)), "0")
     }
 

@@ -28,7 +28,7 @@ const TRUNCATED: u8 = 2;
 
 /// Whether a response says that its server cannot or will not answer.
 #[must_use]
-pub fn is_failure(response: &[u8]) -> bool {
+pub(crate) fn is_failure(response: &[u8]) -> bool {
     response.get(3).is_none_or(|flags| FAILURES.contains(&(flags & 15)))
 }
 

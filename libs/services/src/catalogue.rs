@@ -315,7 +315,7 @@ impl CatalogueService {
 
     /// Whether it has addresses of its own.
     #[must_use]
-    pub fn has_vip(&self) -> bool {
+    pub(crate) fn has_vip(&self) -> bool {
         self.definition.mode == ServiceMode::Vip
     }
 }

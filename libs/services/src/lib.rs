@@ -38,6 +38,6 @@ pub use forward::{
     DnsQuestion, NAME_BITS_BYTES, address_query, as_asked, is_answer, is_spelled_alike, query_key, question, with_case,
     with_id,
 };
-pub use service_names::{ServiceDnsData, SrvTarget};
+pub use service_names::ServiceDnsData;
 pub use watch::{IndexedCatalogue, WatchScope};
 pub use zone::{DnsZone, MoveKind, NameMove, NameWatch, NamedContainer, ZoneError, ZoneLookup};

@@ -21,7 +21,7 @@ use crate::locality::shares;
 
 /// One instance as an SRV record describes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SrvTarget {
+pub(crate) struct SrvTarget {
     /// Lower for nearer instances.
     pub(crate) priority: u16,
     /// Its share of connections.

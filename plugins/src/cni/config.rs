@@ -14,7 +14,7 @@ use crate::link::claims::HostPortMapping;
 use crate::link::naming::{check_id, mac};
 
 /// Versions of the specification, oldest first.
-pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+pub(crate) const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// Describes the expected bandwidth settings, for error messages.
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
 /// A burst of this size or larger means that none was set.

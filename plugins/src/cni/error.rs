@@ -31,7 +31,7 @@ pub(super) const NAMESPACE: u32 = 102;
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}: {details}")]
-pub struct CniError {
+pub(crate) struct CniError {
     /// Code of the specification, or 100 and above for our own.
     pub code: u32,
     /// A summary of the failure.
@@ -72,7 +72,7 @@ impl CniError {
 
     /// The error as it is written to standard output.
     #[must_use]
-    pub fn to_json(&self, version: &str) -> String {
+    pub(crate) fn to_json(&self, version: &str) -> String {
         json!({ "cniVersion": version, "code": self.code, "msg": self.message, "details": self.details }).to_string()
     }
 }

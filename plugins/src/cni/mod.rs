@@ -18,8 +18,7 @@ mod services;
 use std::io::Read;
 use std::process::ExitCode;
 
-pub use config::SUPPORTED;
-pub use error::CniError;
+pub(crate) use error::CniError;
 
 use crate::PluginOutput;
 use config::NetworkConfig;

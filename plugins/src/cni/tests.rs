@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{MAX_INPUT_BYTES, PluginOutput, SUPPORTED, answer};
+use super::config::SUPPORTED;
+use super::{MAX_INPUT_BYTES, PluginOutput, answer};
 use crate::daemon::BUDGET;
 
 fn call(verb: &str, extra: &[(&str, &str)], body: &str) -> PluginOutput {

@@ -37,7 +37,7 @@ const STATE_CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// A client for dockerd's API.
 #[derive(Debug)]
-pub struct Dockerd {
+pub(crate) struct Dockerd {
     socket: PathBuf,
     /// Whether a connection would start dockerd, and when that was checked.
     asleep: Mutex<Option<(bool, Instant)>>,
@@ -116,7 +116,7 @@ pub(super) struct RunningContainer {
 impl Dockerd {
     /// Creates a client for the API at this socket.
     #[must_use]
-    pub fn at(socket: &Path) -> Self {
+    pub(crate) fn at(socket: &Path) -> Self {
         Self {
             socket: socket.to_owned(),
             asleep: Mutex::new(None),

@@ -53,7 +53,7 @@ impl CallDeadline {
 
 /// The plugin's state and its access to the daemon.
 #[derive(Debug)]
-pub struct DockerDriver {
+pub(crate) struct DockerDriver {
     socket: PathBuf,
     pub(super) state: Mutex<PluginState>,
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
@@ -85,7 +85,7 @@ impl DockerDriver {
     ///
     /// # Errors
     /// When it cannot be made or read, or a file in it is damaged.
-    pub fn open(state_dir: &Path, socket: &Path, dockerd: Dockerd) -> io::Result<Self> {
+    pub(crate) fn open(state_dir: &Path, socket: &Path, dockerd: Dockerd) -> io::Result<Self> {
         Ok(Self {
             socket: socket.to_owned(),
             state: Mutex::new(PluginState::open(state_dir)?),

@@ -44,8 +44,8 @@ use listenfd::ListenFd;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use dns::lacks_owned_tables;
-pub use dockerd::Dockerd;
-pub use driver::DockerDriver;
+pub(crate) use dockerd::Dockerd;
+pub(crate) use driver::DockerDriver;
 pub use fuzzing::{check_answer, check_call};
 pub use state::damaged_file;
 

@@ -165,7 +165,7 @@ impl DefinitionEntry {
 
     /// Whether it only stands for its base, because its trial has lapsed or was rolled back.
     #[must_use]
-    pub fn is_reverted(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_reverted(&self, now_ms: u64) -> bool {
         self.is_provisional() && !self.is_running(now_ms)
     }
 
@@ -269,7 +269,7 @@ impl DefinitionEntry {
     ///
     /// An imported version has no history. Where one is involved, the newer simply replaces the older.
     #[must_use]
-    pub fn supersedes(&self, other: &Self) -> bool {
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
         if self.precedence() <= other.precedence() {
             return false;
         }

@@ -94,7 +94,7 @@ pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use relaying::{RelaySettings, StreamTarget};
 pub use replication::DeliveryOutcome;
 pub use saved::{SavedGossip, SentRecords};
-pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
+pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, ungranted_name};
 pub use trust::ExpiredMembers;
 pub use view::{
     AuthorityView, CertificateStatus, DownReason, GossipCounters, GossipEvent, MemberAuthority, MemberState,
@@ -128,7 +128,7 @@ use trust::TrustState;
 use verdicts::VerdictPoller;
 
 /// The protocol versions this software speaks.
-pub const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);
+pub(crate) const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);
 /// The protocol period: probes, one digest exchange, queries about our routes.
 const TICK: Duration = Duration::from_secs(1);
 

@@ -73,7 +73,7 @@ impl ReceivedServices {
 }
 
 /// The metadata keys that hold an instance's Eureka virtual host names, separated by commas.
-pub const VIRTUAL_HOST_KEYS: [&str; 2] = ["eureka.vipAddress", "eureka.secureVipAddress"];
+pub(crate) const VIRTUAL_HOST_KEYS: [&str; 2] = ["eureka.vipAddress", "eureka.secureVipAddress"];
 
 /// The first of an instance's names (its service or a virtual host name) that the grant does not cover.
 #[must_use]

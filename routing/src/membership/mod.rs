@@ -44,6 +44,6 @@ pub use token::{Token, TokenError};
 /// Validity of a certificate unless the cluster says otherwise: 30 days.
 pub const DEFAULT_VALIDITY_SECS: u64 = 30 * 24 * 3600;
 /// How far a certificate is backdated, so that a host with a slow clock does not refuse it.
-pub const BACKDATE_SECS: u64 = 300;
+pub(crate) const BACKDATE_SECS: u64 = 300;
 /// How long a freed prefix stays unavailable after its last certificate expires.
-pub const COOLDOWN_SECS: u64 = 24 * 3600;
+pub(crate) const COOLDOWN_SECS: u64 = 24 * 3600;

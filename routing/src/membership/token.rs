@@ -97,7 +97,7 @@ impl Token {
 
     /// The digest of the secret that the ledger holds and both sides mix into the keys of the exchange.
     #[must_use]
-    pub fn secret_digest(&self) -> Zeroizing<[u8; 32]> {
+    pub(crate) fn secret_digest(&self) -> Zeroizing<[u8; 32]> {
         secret_digest(self.id, &self.secret)
     }
 }

@@ -10,7 +10,7 @@ use crate::gossip::record::MAX_BODY_BYTES;
 use crate::{Encapsulation, Mtu, Prefix};
 
 /// The largest HOST body, so that it also fits the INTRODUCE datagram.
-pub const MAX_HOST_BODY_BYTES: usize = 896;
+pub(crate) const MAX_HOST_BODY_BYTES: usize = 896;
 /// The largest HOST body of a host with a certificate: both travel in one INTRODUCE.
 ///
 /// 1,232 bytes less header and seal (74), identity, boot epoch, counter, nonce, presence and signature (121), the frames of

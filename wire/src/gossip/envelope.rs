@@ -6,32 +6,33 @@
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
-pub use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
+pub(crate) use crate::datagram::AEAD_TAG_BYTES;
+pub use crate::datagram::{JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::gossip::record::Record;
 
 /// The current envelope format version.
-pub const ENVELOPE_VERSION: u8 = 1;
+pub(crate) const ENVELOPE_VERSION: u8 = 1;
 /// First byte of a sealed pairwise datagram.
 pub const SEALED: u8 = 0x20;
 /// First byte of a first contact.
 pub const INTRODUCE: u8 = 0x21;
 /// First byte of the answer to a first contact.
-pub const INTRODUCE_ACK: u8 = 0x22;
+pub(crate) const INTRODUCE_ACK: u8 = 0x22;
 /// First byte of a request to become a member.
 pub const JOIN: u8 = 0x23;
 /// First byte of the answer to a request to become a member.
-pub const JOIN_ACK: u8 = 0x24;
+pub(crate) const JOIN_ACK: u8 = 0x24;
 /// The largest datagram accepted.
 pub const MAX_DATAGRAM_BYTES: usize = 1400;
 /// Sealed content is padded with zeros to a multiple of this.
-pub const PADDING_BYTES: usize = 16;
+pub(crate) const PADDING_BYTES: usize = 16;
 /// The largest message that fits a sealed datagram of [`MAX_SENT_BYTES`].
 pub const MAX_MESSAGE_BYTES: usize =
     (MAX_SENT_BYTES - SEALED_HEADER_BYTES - AEAD_TAG_BYTES) / PADDING_BYTES * PADDING_BYTES - CONTENT_HEADER_BYTES;
 /// Cleartext bytes before a sealed datagram's ciphertext.
-pub const SEALED_HEADER_BYTES: usize = 2 + 8 + 24;
+pub(crate) const SEALED_HEADER_BYTES: usize = 2 + 8 + 24;
 /// Bytes before the message inside a sealed datagram: boot epoch, sequence, length.
-pub const CONTENT_HEADER_BYTES: usize = 8 + 8 + 2;
+pub(crate) const CONTENT_HEADER_BYTES: usize = 8 + 8 + 2;
 
 /// A datagram split into its fields, before anything is authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::codec::{DecodeError, Reader, put_ip};
-pub use crate::dns_label::{MAX_DOMAIN_NAME_BYTES, MAX_LABEL_BYTES, is_domain_name, is_label};
+pub(crate) use crate::dns_label::MAX_DOMAIN_NAME_BYTES;
+pub use crate::dns_label::{MAX_LABEL_BYTES, is_domain_name, is_label};
 use crate::gossip::body::BodyError;
 use crate::gossip::chunks::{self, ChunkLimits, ChunkPlacement};
 use crate::gossip::document::ShardLimits;
@@ -16,7 +17,7 @@ use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
 const VERSION: u8 = 1;
 /// The maximum number of addresses per name in one record. A name with more is spread over several records.
-pub const MAX_NAME_ADDRESSES: usize = 8;
+pub(crate) const MAX_NAME_ADDRESSES: usize = 8;
 /// The kinds of records that carry names. Both have the same capacity.
 pub const NAME_KINDS: [RecordKind; 2] = [RecordKind::NAMES, RecordKind::DOTTED_NAMES];
 const SHARDS: ShardLimits = ShardLimits::known(RecordKind::NAMES);

@@ -12,7 +12,7 @@ pub const MAX_RELAYS: usize = 3;
 /// The most tokens that an issuer publishes.
 pub const MAX_TOKENS: usize = 100;
 /// The largest [`PayloadHalf`]: half of a datagram of the join exchange with a certificate.
-pub const MAX_HALF_BYTES: usize = 1000;
+pub(crate) const MAX_HALF_BYTES: usize = 1000;
 
 /// The body of a REACH record. Bytes that a newer version adds are ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

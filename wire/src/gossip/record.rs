@@ -6,13 +6,13 @@ use crate::HostId;
 use crate::codec::{DecodeError, Reader};
 
 /// The current record format version.
-pub const RECORD_VERSION: u8 = 1;
+pub(crate) const RECORD_VERSION: u8 = 1;
 /// The largest body, so that every record fits one datagram; more data means more shards.
 pub const MAX_BODY_BYTES: usize = 1024;
 /// The domain tag at the start of the bytes that the owner signs.
-pub const RECORD_DOMAIN: &[u8] = b"overlay gossip record v1\0";
+pub(crate) const RECORD_DOMAIN: &[u8] = b"overlay gossip record v1\0";
 /// The size of a record without its body, in bytes.
-pub const RECORD_OVERHEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 2 + 64;
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 2 + 64;
 
 /// The kind of a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -23,7 +23,7 @@ const SERVICE_SHARDS: ShardLimits = ShardLimits::known(RecordKind::SERVICES);
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
 /// How long a removal is remembered. A host that was away for longer may bring the definition back.
-pub const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
+pub(crate) const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
 
 /// A definition or its removal, with the time of writing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use crate::codec::{DecodeError, Reader, put_ip, put_name};
 /// The most steps of an answer.
 pub const MAX_STEPS: usize = 8;
 /// The longest name of a step.
-pub const MAX_STEP_NAME: usize = 16;
+pub(crate) const MAX_STEP_NAME: usize = 16;
 /// The maximum length of a step's text, chosen so that the longest possible answer still fits in one datagram.
 pub const MAX_STEP_TEXT: usize = 112;
 

@@ -26,7 +26,7 @@ pub const MAX_IPV4_ERROR_LEN: usize = 576;
 /// Longest ICMPv6 error packet: the minimum IPv6 MTU (RFC 4443, section 2.4).
 pub const MAX_IPV6_ERROR_LEN: usize = 1280;
 /// Time to live, or hop limit, of packets built here (the IANA recommended default).
-pub const REPLY_TTL: u8 = 64;
+pub(crate) const REPLY_TTL: u8 = 64;
 
 /// DSCP CS6 for errors (RFC 1812, section 4.3.2.5: precedence 6).
 const ERROR_TOS: u8 = 0xc0;
@@ -91,11 +91,6 @@ pub fn build_admin_prohibited(original: &[u8], headers: &Headers, source: IpAddr
 /// Builds no route to destination; see [`build_error`].
 pub fn build_unreachable(original: &[u8], headers: &Headers, source: IpAddr, out: &mut [u8]) -> usize {
     build_error(original, headers, source, IcmpError::NoRoute, out)
-}
-
-/// Builds time exceeded in transit; see [`build_error`].
-pub fn build_time_exceeded(original: &[u8], headers: &Headers, source: IpAddr, out: &mut [u8]) -> usize {
-    build_error(original, headers, source, IcmpError::TimeExceeded, out)
 }
 
 /// Builds an ICMP or ICMPv6 error from `source` to the sender of `original`, quoting as much of it as allowed.

@@ -16,11 +16,11 @@ use crate::grant::{Grant, GrantKind};
 use crate::id::HostIdError;
 
 /// The largest signed certificate, so that it fits an INTRODUCE beside a HOST record.
-pub const MAX_CERTIFICATE_BYTES: usize = 400;
+pub(crate) const MAX_CERTIFICATE_BYTES: usize = 400;
 /// The current certificate format version.
-pub const CERTIFICATE_VERSION: u8 = 1;
+pub(crate) const CERTIFICATE_VERSION: u8 = 1;
 /// The domain tag at the start of the bytes that the authority signs.
-pub const CERTIFICATE_DOMAIN: &[u8] = b"overlay certificate v1\0";
+pub(crate) const CERTIFICATE_DOMAIN: &[u8] = b"overlay certificate v1\0";
 /// The most grants in one certificate.
 pub const MAX_GRANTS: usize = 8;
 /// The most labels in one certificate.
@@ -81,7 +81,7 @@ pub struct SerialNumber(pub u64);
 
 impl SerialNumber {
     /// The largest counter.
-    pub const MAX_COUNTER: u64 = (1 << 48) - 1;
+    pub(crate) const MAX_COUNTER: u64 = (1 << 48) - 1;
 
     /// Builds a serial; `None` if the counter is above [`Self::MAX_COUNTER`].
     #[must_use]

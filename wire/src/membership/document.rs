@@ -23,8 +23,6 @@ const HEADER_PREFIX: &str = "overlay policy ";
 const VERSION: &str = "1";
 /// The longest text of rules, with comments.
 pub const MAX_RULES_BYTES: usize = 512 * 1024;
-/// The longest document: a header, the rules, and the rules before them.
-pub const MAX_DOCUMENT_BYTES: usize = 2 * MAX_RULES_BYTES + 256;
 /// The longest time that a policy may be on trial, in seconds: a day.
 pub const MAX_TRIAL_SECS: u32 = 86_400;
 
@@ -258,7 +256,7 @@ mod tests {
         assert!(alone.emit().is_ok());
         let previous = Some(PreviousPolicy { revision: 1, rules });
         let on_trial = PolicyDocument { trial: Some(PolicyTrial { seconds: 60, written: 1, previous }), ..alone };
-        assert!(on_trial.emit().unwrap().len() <= MAX_DOCUMENT_BYTES);
+        assert!(on_trial.emit().unwrap().len() <= 2 * MAX_RULES_BYTES + 256);
         let longer = PolicyDocument { rules: Some("x".repeat(512 * 1024 + 1)), ..on_trial };
         assert!(matches!(longer.emit(), Err(DocumentError::TooLong { .. })));
     }

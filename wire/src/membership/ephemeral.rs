@@ -11,7 +11,7 @@ use crate::codec::{DecodeError, Reader};
 /// The label of a short-lived host. Its value is the seconds of silence after which the host is removed.
 pub const EPHEMERAL_LABEL: &str = "overlay.ephemeral";
 /// The most ranges in one record. A record then is no longer than the first contact that it may answer.
-pub const RANGES_PER_RECORD: usize = 32;
+pub(crate) const RANGES_PER_RECORD: usize = 32;
 /// The first chunk of an issuer's shards that holds ranges. Its revocations fill at most 159.
 pub const FIRST_RANGE_CHUNK: u8 = 192;
 

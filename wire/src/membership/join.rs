@@ -14,7 +14,7 @@ use crate::policy::DefaultPolicy;
 use crate::{Encapsulation, Prefix};
 
 /// The size of a JOIN's content, so that every JOIN is [`MAX_SENT_BYTES`] long.
-pub const JOIN_CONTENT_BYTES: usize = MAX_SENT_BYTES - JOIN_HEADER_BYTES - AEAD_TAG_BYTES;
+pub(crate) const JOIN_CONTENT_BYTES: usize = MAX_SENT_BYTES - JOIN_HEADER_BYTES - AEAD_TAG_BYTES;
 /// The most pool prefixes of one cluster.
 pub const MAX_POOL_PREFIXES: usize = 4;
 /// The most endpoints of an issuer in a token or an answer.

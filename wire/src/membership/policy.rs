@@ -3,7 +3,7 @@
 use crate::codec::{BODY_VERSION, DecodeError, Reader};
 
 /// The longest reason of a refusal, in bytes.
-pub const MAX_REASON_BYTES: usize = 200;
+pub(crate) const MAX_REASON_BYTES: usize = 200;
 
 /// The outcome of applying the cluster's policy on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -43,19 +43,17 @@ pub mod protocol {
     /// IPv6 inside IP (RFC 4213).
     pub const IPV6: u8 = 41;
     /// IPv6 routing header.
-    pub const ROUTING: u8 = 43;
+    pub(crate) const ROUTING: u8 = 43;
     /// IPv6 fragment header.
     pub const FRAGMENT: u8 = 44;
     /// Generic routing encapsulation.
     pub const GRE: u8 = 47;
-    /// Encapsulating security payload.
-    pub const ESP: u8 = 50;
     /// Authentication header.
     pub const AH: u8 = 51;
     /// ICMP for IPv6.
     pub const ICMPV6: u8 = 58;
     /// No next header (RFC 8200, section 4.7).
-    pub const NO_NEXT_HEADER: u8 = 59;
+    pub(crate) const NO_NEXT_HEADER: u8 = 59;
     /// IPv6 destination options.
     pub const DESTINATION: u8 = 60;
     /// SCTP.

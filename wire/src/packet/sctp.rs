@@ -35,10 +35,8 @@ impl SctpHeader {
     pub const HEARTBEAT: u8 = 4;
     /// Ends or refuses an association at once.
     pub const ABORT: u8 = 6;
-    /// Begins an orderly end.
-    pub const SHUTDOWN: u8 = 7;
     /// Answers a SHUTDOWN once all data is acknowledged.
-    pub const SHUTDOWN_ACK: u8 = 8;
+    pub(crate) const SHUTDOWN_ACK: u8 = 8;
     /// Reports an error that does not end the association.
     pub const ERROR: u8 = 9;
     /// Returns the cookie.

@@ -77,7 +77,7 @@ impl FilterRule {
 
     /// Whether one of its selectors is a domain or a project.
     #[must_use]
-    pub fn names_domain_or_project(&self) -> bool {
+    pub(crate) fn names_domain_or_project(&self) -> bool {
         self.from.is_domain_or_project() || self.to.is_domain_or_project()
     }
 }

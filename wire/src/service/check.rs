@@ -9,7 +9,7 @@ use super::instance::{Health, Instance, is_id};
 use super::{SpecError, TimeSpan, is_service_name};
 
 /// The shortest time between two runs of a check.
-pub const MIN_CHECK_INTERVAL: TimeSpan = TimeSpan::from_millis(100);
+pub(crate) const MIN_CHECK_INTERVAL: TimeSpan = TimeSpan::from_millis(100);
 const MAX_URL_BYTES: usize = 1024;
 
 /// The test that a check runs.

@@ -9,11 +9,11 @@ use super::definition::MAX_WEIGHT;
 use super::{SpecError, is_service_name};
 
 /// The longest id of an instance or a check.
-pub const MAX_ID_BYTES: usize = 128;
+pub(crate) const MAX_ID_BYTES: usize = 128;
 /// The most tags.
-pub const MAX_TAGS: usize = 128;
+pub(crate) const MAX_TAGS: usize = 128;
 /// The most pairs of metadata.
-pub const MAX_META: usize = 64;
+pub(crate) const MAX_META: usize = 64;
 /// The metadata of an instance whose port is UDP. It decides the protocol of a service that defines no ports.
 pub const UDP_META: (&str, &str) = ("overlay-protocol", "udp");
 /// The key of the metadata that lists, with commas, the names of the sites that an instance claims.

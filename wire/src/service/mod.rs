@@ -7,15 +7,14 @@ mod instance;
 mod span;
 pub mod visitor;
 
-pub use check::{CheckProbe, CheckSpec, MIN_CHECK_INTERVAL, Registration};
+pub use check::{CheckProbe, CheckSpec, Registration};
 pub use definition::{
     BalancingAlgorithm, ClientKey, LocalityLevel, LocalityMode, LocalityPolicy, MAX_PORTS, MAX_WEIGHT, OnFail,
     OutlierPolicy, OverLimitAction, OverprovisionFactor, PortProtocol, ServiceDefinition, ServiceLimits, ServiceMode,
     ServicePort, SessionAffinity,
 };
 pub use instance::{
-    CheckStatus, HOSTS_META, HTTP2_META, Health, Instance, MAX_CHECKS, MAX_ID_BYTES, MAX_META, MAX_TAGS,
-    MAX_TEXT_BYTES, MESH_META, UDP_META, is_id,
+    CheckStatus, HOSTS_META, HTTP2_META, Health, Instance, MAX_CHECKS, MAX_TEXT_BYTES, MESH_META, UDP_META, is_id,
 };
 pub use span::{TimeSpan, TimeSpanError};
 

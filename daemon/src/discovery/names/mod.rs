@@ -38,13 +38,13 @@ pub(crate) use internal_clients::InternalClients;
 pub(crate) use lookups::{DnsQueryEventQueue, LookupEvent};
 pub(crate) use moves::MoveReporter;
 pub(crate) use own_lookups::OwnLookups;
-pub use state::NameState;
+pub(crate) use state::NameState;
 pub(crate) use upstream::{ClusterDns, DnsUpstreams};
 pub(crate) use warm_up::is_warmed_up;
 
 /// Counts of DNS queries, by outcome.
 #[derive(Debug, Default)]
-pub struct NameCounters {
+pub(crate) struct NameCounters {
     /// Answered from the zone.
     pub answered: AtomicU64,
     /// Forwarded upstream.

@@ -10,7 +10,7 @@ use crate::discovery::names::{DnsQueryEventQueue, DnsUpstreams, NameCounters};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
-pub struct NameState {
+pub(crate) struct NameState {
     pub(crate) zone: Arc<ArcSwap<DnsZone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,

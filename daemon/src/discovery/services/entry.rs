@@ -26,7 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum RegistrationSource {
+pub(crate) enum RegistrationSource {
     /// The configuration file.
     File,
     /// The command line.
@@ -41,7 +41,7 @@ pub enum RegistrationSource {
 
 /// The endpoint whose removal also removes an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwningEndpoint {
+pub(crate) struct OwningEndpoint {
     /// Its name.
     pub endpoint: String,
     /// The number of its lease, which changes when the name is attached again.

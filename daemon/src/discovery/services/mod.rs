@@ -19,15 +19,15 @@ use arc_swap::ArcSwap;
 use overlay_services::IndexedCatalogue;
 use tokio::sync::watch;
 
-pub use entry::{OwningEndpoint, RegistrationSource};
+pub(crate) use entry::{OwningEndpoint, RegistrationSource};
 pub(crate) use flow_file::ServiceFlowFile;
 pub(crate) use registry::{OrphanedInstance, UnreachableReason};
-pub use registry::{RegistryActor, RegistryError, ServiceRegistry, UnnamedChecks};
-pub use state::ServiceState;
+pub(crate) use registry::{RegistryActor, RegistryError, ServiceRegistry, UnnamedChecks};
+pub(crate) use state::ServiceState;
 
 /// The catalogue as it is now, and a way to wait for the next one.
 #[derive(Debug)]
-pub struct CatalogueView {
+pub(crate) struct CatalogueView {
     latest: ArcSwap<IndexedCatalogue>,
     changed: watch::Sender<u64>,
 }
@@ -35,13 +35,13 @@ pub struct CatalogueView {
 impl CatalogueView {
     /// Starts with the catalogue `first`.
     #[must_use]
-    pub fn new(first: IndexedCatalogue) -> Self {
+    pub(crate) fn new(first: IndexedCatalogue) -> Self {
         Self { latest: ArcSwap::from_pointee(first), changed: watch::Sender::new(0) }
     }
 
     /// The current catalogue.
     #[must_use]
-    pub fn load(&self) -> Arc<IndexedCatalogue> {
+    pub(crate) fn load(&self) -> Arc<IndexedCatalogue> {
         self.latest.load_full()
     }
 
@@ -53,7 +53,7 @@ impl CatalogueView {
 
     /// Subscribes to changes of the catalogue.
     #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }

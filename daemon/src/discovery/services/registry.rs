@@ -31,7 +31,7 @@ use super::entry::{HomeContainer, MAINTENANCE, OwningEndpoint, RegistrationSourc
 use crate::health::events::EventLog;
 use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
-pub use container_limits::RegistryActor;
+pub(crate) use container_limits::RegistryActor;
 pub(crate) use home::OrphanedInstance;
 pub(crate) use host::UnreachableReason;
 pub(super) use runs::DueCheck;
@@ -45,7 +45,7 @@ const MAX_INSTANCES: usize = 4096;
 
 /// Why something was not registered.
 #[derive(Debug, thiserror::Error)]
-pub enum RegistryError {
+pub(crate) enum RegistryError {
     /// A value is invalid.
     #[error("{0}")]
     Spec(#[from] SpecError),
@@ -84,7 +84,7 @@ pub enum RegistryError {
 
 /// The treatment of existing checks that a new registration of their instance omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnnamedChecks {
+pub(crate) enum UnnamedChecks {
     /// They stay if they fit, because they were registered separately.
     Stay,
     /// They are removed: the registration is complete.
@@ -121,7 +121,7 @@ struct RegistryState {
 
 /// Everything registered here.
 #[derive(Debug)]
-pub struct ServiceRegistry {
+pub(crate) struct ServiceRegistry {
     state: Mutex<RegistryState>,
     file: Mutex<TwoSlotFile>,
     /// Whether something changed that is not on disk.
@@ -135,7 +135,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub fn open(directory: &Arc<StateDir>, events: EventLog, now: Instant) -> Result<Self, StateFileError> {
+    pub(crate) fn open(directory: &Arc<StateDir>, events: EventLog, now: Instant) -> Result<Self, StateFileError> {
         let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let saved: SavedRegistry = loaded.map_or_else(SavedRegistry::default, |loaded| {
             serde_json::from_slice(&loaded.payload).unwrap_or_else(|error| {
@@ -160,13 +160,13 @@ impl ServiceRegistry {
 
     /// Subscribes to changes that must be published.
     #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// The highest catalogue index that an earlier run may have given to clients.
     #[must_use]
-    pub fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.state.lock().index
     }
 
@@ -239,7 +239,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When a value is invalid, the host has too many instances, or saving fails.
-    pub fn register(
+    pub(crate) fn register(
         &self,
         registration: Registration,
         origin: RegistrationSource,
@@ -261,7 +261,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When it is unknown or set by the configuration file, or saving fails.
-    pub fn deregister(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
+    pub(crate) fn deregister(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
             by.may_change(entry)?;
@@ -287,7 +287,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
-    pub fn set_check(&self, by: RegistryActor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
+    pub(crate) fn set_check(&self, by: RegistryActor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
         self.change(|state| {
             let id = check.id.clone();
             change_checks(state, by, instance, |checks| {
@@ -305,7 +305,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the check is unknown, its instance is set by the configuration file, or saving fails.
-    pub fn remove_check(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
+    pub(crate) fn remove_check(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let owner = by.owner_of_check(state, id)?.registration.id.clone();
             let without = |checks: &mut Vec<CheckSpec>| checks.retain(|known| known.id != id);
@@ -317,7 +317,12 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
-    pub fn add_meta(&self, by: RegistryActor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
+    pub(crate) fn add_meta(
+        &self,
+        by: RegistryActor,
+        id: &str,
+        pairs: BTreeMap<String, String>,
+    ) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             by.may_change(entry)?;
             if entry.origin == RegistrationSource::File {
@@ -334,7 +339,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the instance is unknown, the weight is invalid, or saving fails.
-    pub fn set_weight(&self, id: &str, weight: u16) -> Result<(), RegistryError> {
+    pub(crate) fn set_weight(&self, id: &str, weight: u16) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             let next = Registration { weight, ..entry.registration.clone() };
             entry.registration = next.complete()?;
@@ -346,7 +351,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the instance is unknown, or saving fails.
-    pub fn set_draining(&self, id: &str, draining: bool) -> Result<(), RegistryError> {
+    pub(crate) fn set_draining(&self, id: &str, draining: bool) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             (entry.draining, entry.ending) = (draining, None);
             Ok(())
@@ -357,7 +362,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the instance is unknown, or saving fails.
-    pub fn set_maintenance(
+    pub(crate) fn set_maintenance(
         &self,
         by: RegistryActor,
         id: Option<&str>,
@@ -391,7 +396,12 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When saving fails. The change still applies and is saved later; a restart would read it from the file again.
-    pub fn apply(&self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) -> Result<(), StateFileError> {
+    pub(crate) fn apply(
+        &self,
+        services: &ServicesConfig,
+        heard: &Catalogue,
+        now_ms: u64,
+    ) -> Result<(), StateFileError> {
         let mut file = self.file.lock();
         let mut state = self.state.lock();
         state.apply_file(services, heard, now_ms);
@@ -408,7 +418,7 @@ impl ServiceRegistry {
 
     /// The instances to publish, by id: all except those with an absent container or an address outside the prefixes.
     #[must_use]
-    pub fn published(&self) -> BTreeMap<String, Instance> {
+    pub(crate) fn published(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
         let of_host = state.host_checks();
         let visible = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_out_of_prefix);
@@ -417,7 +427,7 @@ impl ServiceRegistry {
 
     /// All instances, by id.
     #[must_use]
-    pub fn instances(&self) -> BTreeMap<String, Instance> {
+    pub(crate) fn instances(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
         let of_host = state.host_checks();
         state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
@@ -425,20 +435,14 @@ impl ServiceRegistry {
 
     /// The services of the configuration and those that have left it, each with the time of its last change.
     #[must_use]
-    pub fn configured(&self) -> BTreeMap<String, TimedDefinition> {
+    pub(crate) fn configured(&self) -> BTreeMap<String, TimedDefinition> {
         self.state.lock().configured.clone()
     }
 
     /// All registrations with their origins.
     #[must_use]
-    pub fn registrations(&self) -> Vec<(Registration, RegistrationSource)> {
+    pub(crate) fn registrations(&self) -> Vec<(Registration, RegistrationSource)> {
         self.state.lock().instances().map(|(_, entry)| (entry.registration.clone(), entry.origin)).collect()
-    }
-
-    /// Why this host is in maintenance, if it is.
-    #[must_use]
-    pub fn maintenance(&self) -> Option<String> {
-        self.state.lock().maintenance.clone()
     }
 
     /// The maintenance reasons that `by` may see, by the id of their synthetic check.
@@ -452,13 +456,13 @@ impl ServiceRegistry {
 
     /// Every check.
     #[must_use]
-    pub fn checks(&self) -> Vec<CheckInfo> {
+    pub(crate) fn checks(&self) -> Vec<CheckInfo> {
         self.checks_for(RegistryActor::Host)
     }
 
     /// The checks whose details `by` may see. A container sees only its own.
     #[must_use]
-    pub fn checks_for(&self, by: RegistryActor) -> Vec<CheckInfo> {
+    pub(crate) fn checks_for(&self, by: RegistryActor) -> Vec<CheckInfo> {
         let state = self.state.lock();
         let all = state
             .entries
@@ -481,7 +485,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When the check is unknown or has no TTL.
-    pub fn report_check(
+    pub(crate) fn report_check(
         &self,
         by: RegistryActor,
         id: &str,

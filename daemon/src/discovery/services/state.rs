@@ -9,7 +9,7 @@ use crate::discovery::services::{self, ServiceRegistry};
 
 /// The services of this host and of the cluster.
 #[derive(Debug)]
-pub struct ServiceState {
+pub(crate) struct ServiceState {
     /// Every service of the cluster.
     pub(crate) catalogue: services::CatalogueView,
     pub(crate) registry: Arc<ServiceRegistry>,

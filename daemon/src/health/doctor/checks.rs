@@ -22,7 +22,7 @@ const IPV6_MIN_MTU: u32 = 1280;
 
 /// Every check, in the order they are shown.
 #[must_use]
-pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<DoctorCheck> {
+pub(crate) fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<DoctorCheck> {
     let mut checks = vec![forwarding_v4(config, context), forwarding_v6(config, context), rp_filter(config, context)];
     checks.extend(forward_chains(config, context));
     checks.extend(input_chains(context));

@@ -26,7 +26,7 @@ use crate::process::clock::unix_now;
 
 /// Inputs that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
-pub struct DaemonInputs {
+pub(crate) struct DaemonInputs {
     /// Underlay addresses of peers.
     pub endpoints: Vec<IpAddr>,
     /// Whether a peer uses IPIP or GRE.
@@ -51,7 +51,7 @@ pub struct DaemonInputs {
 
 /// The outcome of asking a peer to send one kind of packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReachResult {
+pub(crate) struct ReachResult {
     /// The peer.
     pub peer: String,
     /// The kind of packet, as in `UDP port 51821` or `protocol 47`.
@@ -64,7 +64,7 @@ pub struct ReachResult {
 
 /// The transport of a packet on the underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnderlayTransport {
+pub(crate) enum UnderlayTransport {
     /// The daemon's UDP port.
     Udp,
     /// The IP protocol of GRE or IPIP.
@@ -80,7 +80,7 @@ impl ReachResult {
 
 /// The machine that first used a state directory with its current identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MachineRecord {
+pub(crate) struct MachineRecord {
     /// The content of `/etc/machine-id`.
     pub id: String,
     /// Hardware addresses of physical interfaces.
@@ -92,14 +92,14 @@ pub struct MachineRecord {
 impl MachineRecord {
     /// The file that it is saved in.
     #[must_use]
-    pub fn path(state_dir: &Path) -> PathBuf {
+    pub(crate) fn path(state_dir: &Path) -> PathBuf {
         state_dir.join("machine.json")
     }
 }
 
 /// The kernel's table of neighbours for one family, which all network namespaces share.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NeighbourTable {
+pub(crate) struct NeighbourTable {
     /// `ipv4` or `ipv6`.
     pub family: &'static str,
     /// Its entries.
@@ -121,7 +121,7 @@ impl NeighbourTable {
 
 /// Everything the checks look at.
 #[derive(Debug, Clone, Default)]
-pub struct CheckContext {
+pub(crate) struct CheckContext {
     /// `net.ipv4.ip_forward`.
     pub ip_forward: Option<String>,
     /// `net.ipv6.conf.all.forwarding`; absent without IPv6.
@@ -158,7 +158,7 @@ pub struct CheckContext {
 
 /// Completes `context` by inspecting the host, blocking on external programs. The first run saves the machine in the state directory.
 #[must_use]
-pub fn gather(config: &PlumbingConfig, mut context: CheckContext) -> CheckContext {
+pub(crate) fn gather(config: &PlumbingConfig, mut context: CheckContext) -> CheckContext {
     if let Ok(sysctl) = Sysctl::open(&config.state_dir) {
         context.ip_forward = sysctl.get("net/ipv4/ip_forward");
         context.ipv6_forwarding = sysctl.get("net/ipv6/conf/all/forwarding");
@@ -189,7 +189,7 @@ pub fn gather(config: &PlumbingConfig, mut context: CheckContext) -> CheckContex
 
 /// The names of the interfaces by which packets to these addresses leave.
 #[must_use]
-pub fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> {
+pub(crate) fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> {
     let found: BTreeSet<u32> = addresses.iter().filter_map(|address| interface_to(*address, None, mark).ok()).collect();
     found.into_iter().filter_map(interface_name).collect()
 }
@@ -207,7 +207,7 @@ fn interface_name(index: u32) -> Option<String> {
 
 /// The route to an address in `ip route` syntax, for a command that changes its MTU.
 #[must_use]
-pub fn describe_route(addr: IpAddr, mark: u32) -> Option<String> {
+pub(crate) fn describe_route(addr: IpAddr, mark: u32) -> Option<String> {
     let text = output_of("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
     let fields: Vec<&str> = text.split_whitespace().collect();
     let behind = |key: &str| fields.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);

@@ -3,12 +3,12 @@
 //! Three parts: [`context`] looks (and changes nothing), [`checks`] and [`peer_findings`] are pure functions from that state to findings, [`remedy`]
 //! applies fixes and journals how to take them back before it does so.
 
-pub mod checks;
-pub mod context;
-pub mod networkd;
+pub(crate) mod checks;
+pub(crate) mod context;
+pub(crate) mod networkd;
 mod outcome;
-pub mod peer_findings;
-pub mod remedy;
+pub(crate) mod peer_findings;
+pub(crate) mod remedy;
 #[cfg(test)]
 mod tests;
 
@@ -17,24 +17,26 @@ use std::path::Path;
 use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
-pub use context::{
-    CheckContext, DaemonInputs, ReachResult, UnderlayTransport, describe_route, gather, outgoing_interfaces,
+pub(crate) use context::{CheckContext, DaemonInputs, ReachResult, UnderlayTransport, gather};
+pub(crate) use context::{describe_route, outgoing_interfaces};
+pub(crate) use outcome::{CheckOutcome, DoctorCheck};
+pub(crate) use peer_findings::{
+    CarrierProtocol, EchoResult, NoPath, NoPathCause, PathSizes, PeerFindings, UdpProbeResult,
 };
-pub use outcome::{CheckOutcome, DoctorCheck};
-pub use peer_findings::{CarrierProtocol, EchoResult, NoPath, NoPathCause, PathSizes, PeerFindings, UdpProbeResult};
-pub use remedy::{AppliedFixes, FixAction};
+pub(crate) use remedy::AppliedFixes;
+pub(crate) use remedy::FixAction;
 
 use overlay_plumbing::interfaces::interfaces;
 use overlay_plumbing::{PlumbingConfig, foreign_rules};
 
 /// The overhead of the largest encapsulation, WireGuard over IPv6 with padding, in bytes.
-pub const OVERHEAD_BYTES: u32 = 80;
+pub(crate) const OVERHEAD_BYTES: u32 = 80;
 
 /// Serialises runs, which share one undo log.
 static RUNNING: Mutex<()> = Mutex::new(());
 
 /// Runs `doctor`. Needs a tokio runtime; external programs run on a blocking thread.
-pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: DaemonInputs) -> Vec<Finding> {
+pub(crate) async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: DaemonInputs) -> Vec<Finding> {
     let interfaces = interfaces().await.unwrap_or_default();
     let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
     let (config, known) =
@@ -119,6 +121,6 @@ fn finding(check: &DoctorCheck, status: FindingStatus) -> Finding {
 
 /// The path of the undo log in a state directory.
 #[must_use]
-pub fn undo_log_path(state_dir: &Path) -> std::path::PathBuf {
+pub(crate) fn undo_log_path(state_dir: &Path) -> std::path::PathBuf {
     state_dir.join("doctor-undo.json")
 }

@@ -19,7 +19,7 @@ const RESTART: &str = "systemctl restart systemd-networkd";
 
 /// The state of a systemd-networkd that has run since boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NetworkdState {
+pub(crate) struct NetworkdState {
     /// Whether its files tell it to remove foreign rules or routes.
     pub removes: bool,
     /// Whether it started before removal was turned off in its files.

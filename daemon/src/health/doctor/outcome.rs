@@ -6,7 +6,7 @@ use super::remedy::FixAction;
 
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckOutcome {
+pub(crate) enum CheckOutcome {
     /// No fault was found.
     Ok,
     /// A fault was found.
@@ -17,7 +17,7 @@ pub enum CheckOutcome {
 
 /// One check with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DoctorCheck {
+pub(crate) struct DoctorCheck {
     /// Its name, stable.
     pub name: &'static str,
     /// The outcome of a check.
@@ -49,7 +49,7 @@ impl DoctorCheck {
 
     /// The outcome as a status of the control protocol.
     #[must_use]
-    pub fn status(&self) -> FindingStatus {
+    pub(crate) fn status(&self) -> FindingStatus {
         match self.outcome {
             CheckOutcome::Ok => FindingStatus::Ok,
             CheckOutcome::Bad => FindingStatus::Bad,

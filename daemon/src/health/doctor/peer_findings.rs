@@ -9,7 +9,7 @@ use super::outcome::DoctorCheck;
 
 /// The results of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerFindings {
+pub(crate) struct PeerFindings {
     /// Its name.
     pub peer: String,
     /// Its underlay address.
@@ -32,7 +32,7 @@ pub struct PeerFindings {
 
 /// Why a member is not reachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NoPath {
+pub(crate) struct NoPath {
     /// The explanation.
     pub why: String,
     /// The suggested next step.
@@ -43,7 +43,7 @@ pub struct NoPath {
 
 /// The known cause of a member being unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NoPathCause {
+pub(crate) enum NoPathCause {
     /// TCP passes and UDP does not.
     NoUdp,
     /// Both ends are behind NAT, so a refusal may come from the peer's router.
@@ -60,7 +60,7 @@ pub enum NoPathCause {
 
 /// The result of probing the peer's UDP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UdpProbeResult {
+pub(crate) enum UdpProbeResult {
     /// It answered.
     Answered {
         /// The round-trip time.
@@ -77,7 +77,7 @@ pub enum UdpProbeResult {
 
 /// The protocol that carries packets to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CarrierProtocol {
+pub(crate) enum CarrierProtocol {
     /// WireGuard in the UDP port.
     Wireguard,
     /// GRE, protocol 47.
@@ -91,7 +91,7 @@ pub enum CarrierProtocol {
 impl CarrierProtocol {
     /// Its name in findings.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Wireguard => "WireGuard",
             Self::Gre => "GRE (protocol 47)",
@@ -112,7 +112,7 @@ impl CarrierProtocol {
 
 /// The result of echo requests over one protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EchoResult {
+pub(crate) struct EchoResult {
     /// The protocol.
     pub carrier: CarrierProtocol,
     /// Echoes sent.
@@ -125,7 +125,7 @@ pub struct EchoResult {
 
 /// The expected and measured packet sizes on a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PathSizes {
+pub(crate) struct PathSizes {
     /// The inner MTU advertised to senders, in bytes.
     pub advertised: u16,
     /// The largest inner packet that came back.
@@ -138,7 +138,7 @@ pub struct PathSizes {
 
 /// The checks of a peer that was asked.
 #[must_use]
-pub fn checks(peer_findings: &PeerFindings) -> Vec<DoctorCheck> {
+pub(crate) fn checks(peer_findings: &PeerFindings) -> Vec<DoctorCheck> {
     let mut checks = vec![udp(peer_findings)];
     checks.extend(peer_findings.data.iter().map(|data| check_data_path(peer_findings, data)));
     if peer_findings.data.is_empty() {
@@ -295,7 +295,7 @@ fn no_data(peer_findings: &PeerFindings) -> String {
 
 /// The checks of the paths to several members: one for each that loses large packets, or one for all.
 #[must_use]
-pub fn paths(paths: &[(String, PathSizes)]) -> Vec<DoctorCheck> {
+pub(crate) fn paths(paths: &[(String, PathSizes)]) -> Vec<DoctorCheck> {
     let narrow = paths.iter().filter(|(_, sizes)| sizes.largest < sizes.advertised);
     let mut checks: Vec<DoctorCheck> = narrow.map(|(peer, found)| sizes(peer, Some(found))).collect();
     if checks.is_empty() && !paths.is_empty() {

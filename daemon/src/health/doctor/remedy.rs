@@ -20,7 +20,7 @@ const CHAIN_ARGS: usize = 3;
 /// One change that can be undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum FixAction {
+pub(crate) enum FixAction {
     /// A kernel setting by its dotted name.
     Sysctl {
         /// Its name.
@@ -51,13 +51,13 @@ pub enum FixAction {
 impl FixAction {
     /// A kernel setting.
     #[must_use]
-    pub fn sysctl(key: &str, value: &str, old: &str) -> Self {
+    pub(crate) fn sysctl(key: &str, value: &str, old: &str) -> Self {
         Self::Sysctl { key: key.to_owned(), value: value.to_owned(), old: old.to_owned() }
     }
 
     /// The actions that admit the TUN's packets in a chain that drops by default.
     #[must_use]
-    pub fn admit(remedy: &FirewallRemedy) -> Vec<Self> {
+    pub(crate) fn admit(remedy: &FirewallRemedy) -> Vec<Self> {
         let args = |command: &String| command.split_whitespace().map(str::to_owned).collect();
         match remedy {
             FirewallRemedy::Commands(pairs) => {
@@ -71,13 +71,13 @@ impl FixAction {
 
     /// The command a person would type.
     #[must_use]
-    pub fn command(&self) -> String {
+    pub(crate) fn command(&self) -> String {
         self.apply_args().join(" ")
     }
 
     /// The command that undoes it.
     #[must_use]
-    pub fn undo_command(&self) -> String {
+    pub(crate) fn undo_command(&self) -> String {
         self.undo_args().join(" ")
     }
 
@@ -159,7 +159,7 @@ struct UndoLog {
 
 /// The fixes in effect, on disk.
 #[derive(Debug)]
-pub struct AppliedFixes {
+pub(crate) struct AppliedFixes {
     path: PathBuf,
     log: UndoLog,
 }
@@ -169,7 +169,7 @@ impl AppliedFixes {
     ///
     /// # Errors
     /// A sentence, when it is unreadable or of a newer release.
-    pub fn open(state_dir: &Path) -> Result<Self, String> {
+    pub(crate) fn open(state_dir: &Path) -> Result<Self, String> {
         let path = super::undo_log_path(state_dir);
         let log = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| format!("{}: {error}", path.display()))?,
@@ -188,7 +188,7 @@ impl AppliedFixes {
     ///
     /// # Errors
     /// A sentence, when it cannot be logged or applied; then it is not active.
-    pub fn apply(&mut self, check: &str, action: &FixAction) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, check: &str, action: &FixAction) -> Result<(), String> {
         self.log.done.push((check.to_owned(), action.clone()));
         self.save()?;
         let applied = match self.log.done.last_mut() {
@@ -203,7 +203,7 @@ impl AppliedFixes {
     }
 
     /// Undoes all fixes, newest first, and returns the check, command and outcome of each. Failed ones stay in the log.
-    pub fn undo_all(&mut self) -> Vec<(String, String, Result<(), String>)> {
+    pub(crate) fn undo_all(&mut self) -> Vec<(String, String, Result<(), String>)> {
         let mut outcomes = Vec::new();
         let mut remaining = Vec::new();
         for (check, action) in std::mem::take(&mut self.log.done).into_iter().rev() {

@@ -5,7 +5,7 @@
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MetricKind {
+pub(crate) enum MetricKind {
     /// Only grows while the daemon runs.
     Counter,
     /// Goes up and down.
@@ -16,8 +16,8 @@ pub enum MetricKind {
 
 impl MetricKind {
     /// The word used on the page.
-    #[must_use]
-    pub fn name(self) -> &'static str {
+    #[cfg(test)]
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Counter => "counter",
             Self::Gauge => "gauge",
@@ -28,7 +28,7 @@ impl MetricKind {
 
 /// One metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MetricDefinition {
+pub(crate) struct MetricDefinition {
     /// The name without unit.
     pub stem: &'static str,
     /// The unit; empty for none.
@@ -43,8 +43,8 @@ pub struct MetricDefinition {
 
 impl MetricDefinition {
     /// The name a query uses.
-    #[must_use]
-    pub fn name(&self) -> String {
+    #[cfg(test)]
+    pub(crate) fn name(&self) -> String {
         let unit = if self.unit.is_empty() { String::new() } else { format!("_{}", self.unit) };
         let end = if self.kind == MetricKind::Counter { "_total" } else { "" };
         format!("{}{unit}{end}", self.stem)
@@ -62,19 +62,18 @@ macro_rules! metrics {
 
         /// Names a metric.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        #[expect(missing_docs, reason = "each says what it is in its definition")]
         #[repr(usize)]
-        pub enum Metric {
+        pub(crate) enum Metric {
             $($($variant,)*)*
         }
 
         impl Metric {
             /// Every metric, in the order of the page.
-            pub const ALL: &'static [Self] = &[$($(Self::$variant,)*)*];
+            pub(crate) const ALL: &'static [Self] = &[$($(Self::$variant,)*)*];
 
             /// The metric's definition.
             #[must_use]
-            pub fn definition(self) -> MetricDefinition {
+            pub(crate) fn definition(self) -> MetricDefinition {
                 match self {
                     $($(Self::$variant => MetricDefinition {
                         stem: $stem,

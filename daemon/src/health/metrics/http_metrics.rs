@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Counts of HTTP responses and blocking queries.
 #[derive(Debug, Default)]
-pub struct HttpMetrics {
+pub(crate) struct HttpMetrics {
     /// Answers, by the first digit of their code: 2, 4, 5.
     answered: [AtomicU64; 3],
     /// Requests that wait for a change now.

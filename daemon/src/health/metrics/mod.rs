@@ -2,14 +2,14 @@
 //!
 //! Nothing here runs on the packet path: existing counters are read when the page is requested.
 
-pub mod definitions;
+pub(crate) mod definitions;
 mod http_metrics;
 mod page;
 mod server;
 #[cfg(test)]
 mod tests;
 
-pub use definitions::{Metric, MetricDefinition, MetricKind};
-pub use http_metrics::HttpMetrics;
-pub use page::{CONTENT_TYPE, MetricsSnapshot};
+pub(crate) use definitions::Metric;
+pub(crate) use http_metrics::HttpMetrics;
+pub(crate) use page::{CONTENT_TYPE, MetricsSnapshot};
 pub(crate) use server::{MetricsServer, MetricsSource, ScrapeTimeouts};

@@ -8,7 +8,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::definitions::{Metric, MetricKind};
 
 /// The content type of the page.
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(Clone, PartialEq, Debug)]
 struct Sample {
@@ -20,7 +20,7 @@ struct Sample {
 
 /// One reading.
 #[derive(Clone, PartialEq, Debug)]
-pub struct MetricsSnapshot(Vec<Vec<Sample>>);
+pub(crate) struct MetricsSnapshot(Vec<Vec<Sample>>);
 
 impl Default for MetricsSnapshot {
     fn default() -> Self {
@@ -30,7 +30,7 @@ impl Default for MetricsSnapshot {
 
 impl MetricsSnapshot {
     /// Adds a value; `labels` are the values of the metric's labels, in order.
-    pub fn put(&mut self, metric: Metric, labels: &[&str], value: f64) {
+    pub(crate) fn put(&mut self, metric: Metric, labels: &[&str], value: f64) {
         let names = metric.definition().labels;
         if names.len() != labels.len() {
             tracing::error!("the metric {metric:?} has the labels {names:?}, but got the values {labels:?}");
@@ -40,7 +40,7 @@ impl MetricsSnapshot {
     }
 
     /// Adds a histogram: the sum of its values, and how many lie below each bound and above the one before.
-    pub fn histogram(&mut self, metric: Metric, labels: &[&str], sum: f64, buckets: Vec<(f64, u64)>) {
+    pub(crate) fn histogram(&mut self, metric: Metric, labels: &[&str], sum: f64, buckets: Vec<(f64, u64)>) {
         self.put(metric, labels, sum);
         if let Some(sample) = self.0[metric as usize].last_mut() {
             sample.buckets = buckets;
@@ -48,7 +48,7 @@ impl MetricsSnapshot {
     }
 
     /// Adds a count. Beyond 2^53 it is rounded, as the collector does too.
-    pub fn count(&mut self, metric: Metric, labels: &[&str], value: u64) {
+    pub(crate) fn count(&mut self, metric: Metric, labels: &[&str], value: u64) {
         self.put(metric, labels, value as f64);
     }
 
@@ -56,7 +56,7 @@ impl MetricsSnapshot {
     ///
     /// # Errors
     /// Only when there is no memory for it.
-    pub fn text(self) -> Result<String, std::fmt::Error> {
+    pub(crate) fn text(self) -> Result<String, std::fmt::Error> {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));
         let mut text = String::new();

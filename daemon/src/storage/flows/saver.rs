@@ -26,7 +26,7 @@ const PAUSE_PER_SAVE: u32 = 10;
 
 /// Metrics about saving flows.
 #[derive(Debug, Default)]
-pub struct SaveMetrics {
+pub(crate) struct SaveMetrics {
     /// Saves that succeeded.
     pub saved: AtomicU64,
     /// Saves that did not.

@@ -222,8 +222,9 @@ impl Conntrack {
     }
 
     /// The memory reserved for flows, in bytes; it is touched only as flows come.
+    #[cfg(test)]
     #[must_use]
-    pub fn reserved_bytes(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().reserved_bytes()).sum()
     }
 

@@ -80,6 +80,7 @@ impl ConntrackShard {
         self.live
     }
 
+    #[cfg(test)]
     pub(super) fn reserved_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<FlowEntry>() + self.free.capacity() * 4 + self.index.capacity() * 8
     }

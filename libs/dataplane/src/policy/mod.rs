@@ -405,7 +405,7 @@ impl CompiledPolicy {
 
     /// The default policy.
     #[must_use]
-    pub fn default_policy(&self) -> DefaultPolicy {
+    pub(crate) fn default_policy(&self) -> DefaultPolicy {
         self.set.default
     }
 
@@ -488,7 +488,7 @@ impl CompiledPolicy {
 
     /// Whether a flow between containers is refused only because their networks differ, and its source may reach the outside.
     #[must_use]
-    pub fn only_separates(&self, tuple: &FlowTuple) -> bool {
+    pub(crate) fn only_separates(&self, tuple: &FlowTuple) -> bool {
         self.decide(tuple, EndClass::Member, EndClass::Member).by == DecidedBy::Default(DefaultReason::Apart)
             && !self.networks.is_from_internal(tuple, EndClass::Member)
     }
@@ -552,7 +552,7 @@ impl CompiledPolicy {
 
     /// The same for a flow that may have been allowed before.
     #[must_use]
-    pub fn decide_aged(
+    pub(crate) fn decide_aged(
         &self,
         tuple: &FlowTuple,
         ends: (EndClass, EndClass),

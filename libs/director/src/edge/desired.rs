@@ -62,7 +62,7 @@ impl DesiredAddress {
 
 /// The hosts that two lists both allow; `None` if there is none. An empty list allows all.
 #[must_use]
-pub fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
+pub(crate) fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
     if one.is_empty() || other.is_empty() {
         return Some([one, other].concat());
     }

@@ -28,7 +28,6 @@ use overlay_wire::gossip::edge::{EdgeRoles, EgressSources, PublishedTable as _};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
-pub use self::desired::common_hosts;
 use self::desired::{DesiredAddresses, EdgeContext};
 use self::egress::{ActiveEgressRule, EgressByContainer, EgressSelection};
 use self::public::PublicPorts;

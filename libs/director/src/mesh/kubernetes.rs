@@ -11,11 +11,7 @@ use crate::kubernetes::avoided_prefixes;
 
 impl MeshedPorts {
     /// Adds the Services that are the parents of routes. It looks at no others but their backends.
-    pub fn add_kubernetes(&mut self, tables: &KubernetesTables) {
-        self.add_kubernetes_avoiding(tables, &[]);
-    }
-
-    /// The same, while the members with these prefixes are down.
+    /// The members with the prefixes `down` are avoided.
     pub(super) fn add_kubernetes_avoiding(&mut self, tables: &KubernetesTables, down: &[Prefix]) {
         let avoided = avoided_prefixes(down, tables);
 
@@ -81,7 +77,7 @@ mod tests {
         });
         let (mut tables, mut switched) = (KubernetesTables::default(), MeshedPorts::default());
         tables.apply(serde_json::from_value(changes).unwrap());
-        switched.add_kubernetes(&tables);
+        switched.add_kubernetes_avoiding(&tables, &[]);
         let ports: Vec<_> = switched.ports.iter().map(|(it, _)| (it.name.as_str(), it.port)).collect();
         assert_eq!(ports, [("a/api", 80)]);
         let pool: Vec<_> =

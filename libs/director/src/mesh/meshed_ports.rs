@@ -15,7 +15,7 @@ use crate::sites::{MeshDefinitions, ServiceOutline, pool_of};
 
 /// Ports of services, with their instances.
 #[derive(Debug, Default)]
-pub struct MeshedPorts {
+pub(crate) struct MeshedPorts {
     /// This host's name, from which locality counts.
     pub host: String,
     /// Each port as the proxy gets it, and as `status` shows it. The planner fills in the number of instances.
@@ -32,7 +32,7 @@ pub struct MeshedPorts {
 
 impl MeshedPorts {
     /// Adds the overlay's own services that a definition or their labels have put into the mesh.
-    pub fn add_own(&mut self, definitions: &MeshDefinitions, catalogue: &Catalogue) {
+    pub(crate) fn add_own(&mut self, definitions: &MeshDefinitions, catalogue: &Catalogue) {
         for (name, service) in &catalogue.services {
             let (outline, source) = match definitions.services.get(&**name) {
                 Some(outline) => (Arc::clone(outline), "definition"),

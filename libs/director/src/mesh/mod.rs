@@ -17,8 +17,8 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, MeshService, MeshServiceInfo, PoolInstance, PoolShares, Problem};
 
 pub use self::job::{MeshPlanJob, PlannedMesh};
-pub use self::meshed_ports::MeshedPorts;
-pub use self::pairs::PairMetrics;
+pub(crate) use self::meshed_ports::MeshedPorts;
+pub(crate) use self::pairs::PairMetrics;
 use crate::former_instances::FormerInstances;
 pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServicePorts};
 
@@ -33,7 +33,7 @@ const MAX_SHOWN: usize = 10;
 
 /// The result of planning.
 #[derive(Debug, Default)]
-pub struct MeshPlan {
+pub(crate) struct MeshPlan {
     /// The ports, for the proxy.
     pub services: Vec<MeshService>,
     /// Their instances.
@@ -54,7 +54,7 @@ pub struct MeshPlan {
 
 /// The state that lasts from one plan to the next.
 #[derive(Debug, Default)]
-pub struct MeshPlanner {
+pub(crate) struct MeshPlanner {
     ports: BTreeMap<(String, u16), TrackedMeshPort>,
     pools: BTreeMap<String, Vec<PoolInstance>>,
     numbers: BTreeMap<SocketAddr, u16>,
@@ -73,12 +73,12 @@ struct TrackedMeshPort {
 impl MeshPlanner {
     /// A planner that keeps the numbers of an earlier run, which the proxy still uses.
     #[must_use]
-    pub fn after(ports: &MeshServicePorts) -> Self {
+    pub(crate) fn after(ports: &MeshServicePorts) -> Self {
         Self { numbers: ports.numbers.clone(), ..Self::default() }
     }
 
     /// Works out everything that follows from the ports that are in the mesh now.
-    pub fn plan(&mut self, switched: MeshedPorts, now_ms: u64) -> MeshPlan {
+    pub(crate) fn plan(&mut self, switched: MeshedPorts, now_ms: u64) -> MeshPlan {
         let MeshedPorts { ports, mut pools, shares, former, left_out, .. } = switched;
         self.forget_ended(&former);
 

@@ -14,7 +14,7 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The counters of all pairs.
 #[derive(Debug, Default)]
-pub struct PairMetrics {
+pub(crate) struct PairMetrics {
     /// Each client's pairs, sorted by service.
     by_client: BTreeMap<String, Vec<PairCounters>>,
     count: usize,
@@ -49,7 +49,7 @@ impl PairCounters {
 
 impl PairMetrics {
     /// Adds the growth of a pair's counters. The figure's site is the client.
-    pub fn add(&mut self, more: &SiteStats, now: Instant) {
+    pub(crate) fn add(&mut self, more: &SiteStats, now: Instant) {
         let find = |pairs: &[PairCounters], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
         let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
         let has_capacity = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
@@ -67,7 +67,7 @@ impl PairMetrics {
     }
 
     /// Forgets the pairs that have had no request for long.
-    pub fn handle_timeout(&mut self, now: Instant) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.by_client.retain(|_, pairs| {
             pairs.retain(|pair| now < pair.counted + RETENTION);
             !pairs.is_empty()
@@ -76,7 +76,7 @@ impl PairMetrics {
     }
 
     /// The counters of each pair, with the client in place of the site.
-    pub fn stats(&self) -> impl Iterator<Item = SiteStats> {
+    pub(crate) fn stats(&self) -> impl Iterator<Item = SiteStats> {
         self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.metrics(client)))
     }
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
+use overlay_routing::definitions::DefinitionEntry;
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::definition::DefinitionKind;
 use overlay_wire::membership::PolicyDocument;
@@ -12,7 +12,7 @@ use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetErro
 
 use super::change::{PolicyChange, caught_up, policy_edit};
 use crate::ClockReading;
-use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
+use crate::definitions::{Proposal, ProposalReview};
 
 const UNCHANGED: &str = "nothing was changed";
 /// The most wrong lines that one review names.
@@ -57,19 +57,6 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
         }
     }
     review
-}
-
-/// Returns the edit that ends the policy's trial, if one is running.
-///
-/// # Errors
-/// Never.
-pub fn end_policy_trial(
-    _: &PolicyTracker,
-    current: &Definitions,
-    verdict: TrialVerdict,
-    now: ClockReading,
-) -> Result<Option<DefinitionEdit>, ApiError> {
-    Ok(end_trials(current, &[DefinitionKind::POLICY], verdict, now.unix_ms).into_iter().next())
 }
 
 fn change_to(

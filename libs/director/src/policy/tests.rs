@@ -3,13 +3,14 @@
 use std::time::Instant;
 
 use overlay_control::api::ChangeSource;
+use overlay_definitions::trial::end_trials;
 use overlay_routing::definitions::{DefinitionEdit, Definitions, ImportedVersion};
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::HostId;
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::definition::VersionAuthor;
 
-use super::{end_policy_trial, plain_policy, review_policy};
-use crate::ClockReading;
+use super::{plain_policy, review_policy};
 use crate::definitions::{Proposal, ProposalReview, TrialVerdict};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -60,12 +61,12 @@ fn removal_on_trial_ends_by_verdict_or_by_time() {
     assert_eq!(exported(&on_trial, NOW_MS + 2000).as_deref(), Some(RULES));
     assert_eq!(review(&on_trial, None, None).edits.len(), 1, "the same text confirms");
 
-    let now = ClockReading { instant: Instant::now(), unix_ms: NOW_MS };
+    let end = |store: &Definitions, verdict| end_trials(store, &[DefinitionKind::POLICY], verdict, NOW_MS);
     for (verdict, expected) in [(TrialVerdict::Confirm, None), (TrialVerdict::Rollback, Some(RULES))] {
         let mut current = on_trial.clone();
-        commit(&mut current, end_policy_trial(&PolicyTracker::default(), &on_trial, verdict, now).unwrap());
+        commit(&mut current, end(&on_trial, verdict));
         assert_eq!(exported(&current, NOW_MS + 2000).as_deref(), expected);
-        assert_eq!(end_policy_trial(&PolicyTracker::default(), &current, verdict, now), Ok(None));
+        assert_eq!(end(&current, verdict), []);
     }
 }
 

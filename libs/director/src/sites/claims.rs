@@ -59,7 +59,7 @@ pub(super) struct SiteClaims {
 
 /// Whether any instance claims a name.
 #[must_use]
-pub fn has_claims(catalogue: &Catalogue) -> bool {
+pub(crate) fn has_claims(catalogue: &Catalogue) -> bool {
     catalogue.services.values().flat_map(|service| &service.members).any(|member| names_of(member).next().is_some())
 }
 

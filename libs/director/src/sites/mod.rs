@@ -50,7 +50,7 @@ use overlay_wire::HostId;
 use overlay_wire::definition::DefinitionKind;
 
 pub use self::change::{public_addresses, review, review_verdict, verdict_notes};
-pub use self::claims::has_claims;
+pub(crate) use self::claims::has_claims;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;
 pub use self::inputs::{GossipInputs, SiteInputs};

@@ -86,7 +86,7 @@ impl SitePlanner {
     }
 
     /// Takes the document of a member.
-    pub fn handle_parts(&mut self, host: HostId, parts: &EntryParts) {
+    pub(crate) fn handle_parts(&mut self, host: HostId, parts: &EntryParts) {
         let mut document = sites::parse(parts);
         self.presences.handle_document(host, &mut document);
     }

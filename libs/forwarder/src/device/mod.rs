@@ -128,7 +128,7 @@ impl TunQueue {
 
     /// A queue without a device: packets are read from a socket and written to it.
     #[cfg(test)]
-    pub fn of_socket(fd: OwnedFd) -> Self {
+    pub(crate) fn of_socket(fd: OwnedFd) -> Self {
         Self { fd, index: QueueIndex(0), offload: OffloadMode::None }
     }
 
@@ -169,7 +169,7 @@ impl TunQueue {
 
     /// The descriptor, for polling.
     #[must_use]
-    pub fn raw_fd(&self) -> RawFd {
+    pub(crate) fn raw_fd(&self) -> RawFd {
         self.fd.as_raw_fd()
     }
 
@@ -210,7 +210,7 @@ pub fn is_attached(queue: BorrowedFd<'_>) -> bool {
 
 /// Whether the error says that the device is gone and must be opened again (EBADFD, or the descriptor's EBADF).
 #[must_use]
-pub fn vanished(error: &io::Error) -> bool {
+pub(crate) fn vanished(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBADFD | libc::EBADF | libc::ENODEV))
 }
 

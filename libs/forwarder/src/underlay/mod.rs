@@ -13,7 +13,7 @@ pub mod send;
 pub mod socket;
 
 pub use encapsulator::{Encapsulator, EncapsulatorBatch};
-pub use receive::{ReceiveBatch, SocketMessage, UdpMessage};
-pub use segment_sizes::SegmentSizes;
+pub(crate) use receive::{ReceiveBatch, SocketMessage, UdpMessage};
+pub(crate) use segment_sizes::SegmentSizes;
 pub use send::{FlushOutcome, OuterDestination, SendBatch};
 pub use socket::{ListenPort, OuterFragments, RawProtocol, SocketError, UnderlayFamily, open_raw, open_udp};

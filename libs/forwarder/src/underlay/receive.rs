@@ -13,7 +13,7 @@ use super::address::{CONTROL_LEN, ControlBuffer, read_address, read_control};
 
 /// One received message: a datagram, or a run of equal-size datagrams joined by the kernel.
 #[derive(Clone, Copy, Debug)]
-pub struct SocketMessage<Bytes> {
+pub(crate) struct SocketMessage<Bytes> {
     /// The bytes, or their place; may hold several datagrams of [`Self::segment`] bytes, the last one shorter.
     pub bytes: Bytes,
     /// Bytes per datagram; the length of all when there is one.
@@ -33,7 +33,7 @@ pub struct SocketMessage<Bytes> {
 }
 
 /// A message that was received into the caller's memory.
-pub type UdpMessage = SocketMessage<Range<usize>>;
+pub(crate) type UdpMessage = SocketMessage<Range<usize>>;
 
 /// The size at which a batch is full, as far as that can be predicted. It is limited because later packets wait for the
 /// batch.
@@ -42,7 +42,7 @@ const ENOUGH_BYTES: usize = 128 * 1024;
 const FEW: usize = 4;
 
 /// Buffers for a batch of messages.
-pub struct ReceiveBatch {
+pub(crate) struct ReceiveBatch {
     /// How many messages the next call takes at most.
     batch_size: usize,
     buffers: Vec<u8>,
@@ -62,13 +62,13 @@ unsafe impl Send for ReceiveBatch {}
 impl ReceiveBatch {
     /// Makes room for `messages` messages of at most `buffer_len` bytes.
     #[must_use]
-    pub fn new(messages: usize, buffer_len: usize) -> Self {
+    pub(crate) fn new(messages: usize, buffer_len: usize) -> Self {
         Self { buffers: vec![0; messages * buffer_len], ..Self::without_buffers(messages, buffer_len) }
     }
 
     /// The same for [`Self::receive_into`].
     #[must_use]
-    pub fn without_buffers(messages: usize, buffer_len: usize) -> Self {
+    pub(crate) fn without_buffers(messages: usize, buffer_len: usize) -> Self {
         // SAFETY: all-zero bytes are valid for these plain C structures.
         let (name, vector, header) = unsafe { (mem::zeroed(), mem::zeroed::<libc::iovec>(), mem::zeroed()) };
         Self {
@@ -94,7 +94,7 @@ impl ReceiveBatch {
     ///
     /// # Errors
     /// `WouldBlock` when nothing waits; whatever else the socket reports.
-    pub fn receive(&mut self, fd: RawFd) -> io::Result<(usize, bool)> {
+    pub(crate) fn receive(&mut self, fd: RawFd) -> io::Result<(usize, bool)> {
         let mut buffers = mem::take(&mut self.buffers);
         let received = self.receive_into(fd, &mut buffers);
         self.buffers = buffers;
@@ -105,7 +105,7 @@ impl ReceiveBatch {
     ///
     /// # Errors
     /// As for [`Self::receive`].
-    pub fn receive_into(&mut self, fd: RawFd, buffers: &mut [u8]) -> io::Result<(usize, bool)> {
+    pub(crate) fn receive_into(&mut self, fd: RawFd, buffers: &mut [u8]) -> io::Result<(usize, bool)> {
         let batch_size = self.batch_size.min(buffers.len() / self.buffer_len);
         for (i, buffer) in buffers.chunks_exact_mut(self.buffer_len).take(batch_size).enumerate() {
             self.vectors[i] = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
@@ -150,13 +150,13 @@ impl ReceiveBatch {
     /// # Panics
     /// When `index` is not below the count the last call returned.
     #[must_use]
-    pub fn message(&self, index: usize) -> Option<SocketMessage<&[u8]>> {
+    pub(crate) fn message(&self, index: usize) -> Option<SocketMessage<&[u8]>> {
         self.describe(index, |place| &self.buffers[place])
     }
 
     /// As [`Self::message`], with the place of its bytes in the memory that was passed to [`Self::receive_into`].
     #[must_use]
-    pub fn locate(&self, index: usize) -> Option<SocketMessage<Range<usize>>> {
+    pub(crate) fn locate(&self, index: usize) -> Option<SocketMessage<Range<usize>>> {
         self.describe(index, |place| place)
     }
 

@@ -78,7 +78,7 @@ impl SegmentNote {
 
 /// Reads the notes about one raw socket.
 #[derive(Debug)]
-pub struct SegmentSizes {
+pub(crate) struct SegmentSizes {
     socket: Arc<OwnedFd>,
     batch: ReceiveBatch,
     notes: VecDeque<SegmentNote>,
@@ -93,7 +93,7 @@ pub struct SegmentSizes {
 impl SegmentSizes {
     /// Reads from a socket that [`open`] made.
     #[must_use]
-    pub fn new(socket: Arc<OwnedFd>) -> Self {
+    pub(crate) fn new(socket: Arc<OwnedFd>) -> Self {
         let batch = ReceiveBatch::new(8, usize::from(u16::MAX));
         Self {
             socket,
@@ -106,21 +106,21 @@ impl SegmentSizes {
     }
 
     /// Says that more packets were received, whose notes may not have been read yet.
-    pub fn expect_more(&mut self) {
+    pub(crate) fn expect_more(&mut self) {
         self.is_drained = false;
     }
 
     /// The bytes of payload in each segment of a packet; `None` if it was not joined. TCP has a note only where its checksum field
     /// does not show that it was joined.
     #[inline]
-    pub fn find(&mut self, packet: &SocketMessage<&[u8]>) -> Option<usize> {
+    pub(crate) fn find(&mut self, packet: &SocketMessage<&[u8]>) -> Option<usize> {
         if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
     }
 
     /// Whether notes were lost at about the time of this packet.
     #[inline]
     #[must_use]
-    pub fn may_have_lost_note(&self, packet: &SocketMessage<&[u8]>) -> bool {
+    pub(crate) fn may_have_lost_note(&self, packet: &SocketMessage<&[u8]>) -> bool {
         self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < LOSS_WINDOW))
     }
 

@@ -184,7 +184,7 @@ impl SendBatch {
     /// As [`Self::commit`], for a datagram that is not to be joined with those before it. One that may be fragmented has to come
     /// this way: the kernel does not cut and fragment at once.
     #[cold]
-    pub fn commit_alone(&mut self, len: usize, destination: &OuterDestination, fragments: OuterFragments) {
+    pub(crate) fn commit_alone(&mut self, len: usize, destination: &OuterDestination, fragments: OuterFragments) {
         let start = self.used;
         self.used += len;
         self.start_run(start, len, destination, fragments);

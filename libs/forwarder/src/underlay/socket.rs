@@ -156,7 +156,7 @@ pub fn steer_by_source(socket: &impl AsRawFd, ipv4: bool, count: u32) -> io::Res
 
 /// Has the kernel choose among them by the lane of a data packet, so that a flow keeps its worker. Other datagrams, and those of a
 /// sender with one lane, are spread by address and port as usual.
-pub fn steer_by_lane(socket: &impl AsRawFd, count: u32) -> io::Result<()> {
+pub(crate) fn steer_by_lane(socket: &impl AsRawFd, count: u32) -> io::Result<()> {
     let load = |at: usize| step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, at as u32);
     let unless = |test: u32, k: u32, jf: u8| libc::sock_filter { jf, ..step(libc::BPF_JMP | test | libc::BPF_K, k) };
     steer(
@@ -211,7 +211,7 @@ pub(super) fn attach_filter(socket: &OwnedFd, program: BorrowedFd<'_>) -> io::Re
 }
 
 /// Makes a UDP socket look to the kernel like that of a tunnel device: it has a handler, here that of ESP, and accepts joined datagrams.
-pub fn pose_as_tunnel(socket: &impl AsRawFd) -> io::Result<()> {
+pub(crate) fn pose_as_tunnel(socket: &impl AsRawFd) -> io::Result<()> {
     const UDP_ENCAP_ESPINUDP: libc::c_int = 2;
     set_int(socket, libc::SOL_UDP, libc::UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
     set_int(socket, libc::SOL_UDP, libc::UDP_GRO, 1)

@@ -25,7 +25,7 @@ const COOKIE_ABOVE: u64 = 200;
 
 /// The verdict on a handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HandshakeVerdict {
+pub(crate) enum HandshakeVerdict {
     /// An initiation from the owner of this key.
     Initiation(PublicKeyBytes),
     /// A response or cookie reply for the tunnel with this 24-bit index.
@@ -42,7 +42,7 @@ impl HandshakeVerdict {
 }
 
 /// The first checks on the handshake path.
-pub struct HandshakeGuard {
+pub(crate) struct HandshakeGuard {
     keys: WireguardKeyPair,
     macs: CookieChecker,
     /// Messages whose MACs were right since `reset_at`. Those beyond [`COOKIE_ABOVE`] came with a cookie.
@@ -55,13 +55,13 @@ pub struct HandshakeGuard {
 impl HandshakeGuard {
     /// Builds the guard for our key pair.
     #[must_use]
-    pub fn new(keys: WireguardKeyPair, now: Instant) -> Self {
+    pub(crate) fn new(keys: WireguardKeyPair, now: Instant) -> Self {
         let macs = CookieChecker::new(&keys, COOKIE_ABOVE);
         Self { keys, macs, verified: 0, reset_at: now, sources: HashMap::new(), port_hash: RandomState::new() }
     }
 
     /// Judges one handshake message; a cookie reply is written to `out`.
-    pub fn admit(
+    pub(crate) fn admit(
         &mut self,
         from: SocketAddr,
         datagram: &[u8],

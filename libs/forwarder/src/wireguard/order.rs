@@ -37,7 +37,7 @@ impl FlushPublisher {
     /// Reports that the batch was offered to the kernel. Nobody waits for what a full socket refused, since that could
     /// take arbitrarily long.
     #[inline]
-    pub fn handle_flush(&mut self) {
+    pub(crate) fn handle_flush(&mut self) {
         if std::mem::take(&mut self.has_sealed) {
             self.batch += 1;
             *self.flushes.count.lock() = self.batch;

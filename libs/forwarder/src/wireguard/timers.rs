@@ -25,7 +25,7 @@ pub enum RetryPace {
 impl RetryPace {
     /// How long a packet waits for a session: long enough for a repeat and its answer.
     #[must_use]
-    pub fn pending_timeout(self) -> Duration {
+    pub(crate) fn pending_timeout(self) -> Duration {
         match self {
             Self::Quick => Duration::from_secs(1),
             Self::Protocol => 2 * REKEY_TIMEOUT,

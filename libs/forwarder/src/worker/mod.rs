@@ -72,9 +72,9 @@ use load::{LoadChange, LoadMeter};
 use pending::PendingPacket;
 pub use progress::ReceiveProgress;
 use spokes::SpokeBuffers;
+pub use transmit::SendSockets;
 use transmit::Transmitter;
 pub(crate) use transmit::needs_fragments;
-pub use transmit::{OutgoingPackets, SendSockets};
 use watch::EpollWatch;
 
 /// A batch from the device ends after this many packets or bytes, because its packets wait for the flush that ends the iteration.

@@ -37,7 +37,7 @@ use crate::wireguard::order::FlushPublisher;
 use batched_socket::{BatchedSocket, UDP_BATCH_BYTES};
 use lane::AesLane;
 pub(super) use outgoing::InnerInfo;
-pub use outgoing::OutgoingPackets;
+pub(crate) use outgoing::OutgoingPackets;
 pub(crate) use outgoing::needs_fragments;
 
 /// Bytes gathered before a flush for raw sockets, which take packets one by one.

@@ -119,7 +119,7 @@ impl SiteRules {
 
     /// The same site with a requirement for client certificates, if there is one.
     #[must_use]
-    pub fn with_clients(self, clients: Option<ClientCertificates>) -> Self {
+    pub(crate) fn with_clients(self, clients: Option<ClientCertificates>) -> Self {
         Self { clients: clients.map(Box::new), text: OnceLock::new(), ..self }
     }
 

@@ -76,7 +76,7 @@ pub(super) fn closed_chains<'a>(
 /// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that
 /// picks among them. A zone of firewalld picks by the ends of a packet alone, and those are known.
 #[must_use]
-pub fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
+pub(crate) fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
     let admits = |word: &str| word == "accept" || word.starts_with("filter_FWD_");
     dropping_chains(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
 }
@@ -109,7 +109,7 @@ pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Problem> 
 }
 
 /// Finds the chains that drop traffic between neighbours on a bridge. They see it only with `br_netfilter`.
-pub fn bridge_problems<'a>(
+pub(crate) fn bridge_problems<'a>(
     tables: &'a [NftTable<'a>],
     ours: &'a str,
     bridge: &'a str,
@@ -129,7 +129,7 @@ pub fn bridge_problems<'a>(
 
 /// Reports a problem if firewalld rejects packets to published ports, whatever its zones allow.
 #[must_use]
-pub fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Problem> {
+pub(crate) fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Problem> {
     let rejects = |found: &ForeignChain<'_>| {
         drops(found, PacketInterface::Other, PacketInterface::Named(tun), ConntrackState::Translated)
     };

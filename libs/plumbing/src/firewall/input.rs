@@ -40,7 +40,7 @@ pub fn port_problems(tables: &[NftTable<'_>], ours: &str, port: u16) -> Vec<Prob
 }
 
 /// Finds the chains that drop containers' queries to a server of this daemon. They see the port it listens on, not port 53.
-pub fn server_problems<'a>(
+pub(crate) fn server_problems<'a>(
     tables: &'a [NftTable<'a>],
     ours: &'a str,
     server: SocketAddr,

@@ -24,7 +24,7 @@ enum AbsentDevices {
 
 /// Says whether a `netdev` table of ours would break this host's firewall if somebody saved it.
 #[must_use]
-pub fn forbids_netdev() -> bool {
+pub(crate) fn forbids_netdev() -> bool {
     let wants =
         |target: &&str| Path::new(&format!("/etc/systemd/system/{target}.target.wants/nftables.service")).is_symlink();
     TARGETS.iter().any(wants) && absent_devices() == AbsentDevices::Refused
@@ -32,7 +32,7 @@ pub fn forbids_netdev() -> bool {
 
 /// Finds saved rulesets that will not load because of a table of ours.
 #[must_use]
-pub fn find_problems(ours: &str) -> Vec<Problem> {
+pub(crate) fn find_problems(ours: &str) -> Vec<Problem> {
     let judged = |file: &&str| judge(file, &std::fs::read_to_string(file).ok()?, ours, absent_devices);
     FILES.iter().filter_map(judged).collect()
 }

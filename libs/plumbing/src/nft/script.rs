@@ -10,7 +10,7 @@ type ScriptWriter = Arc<dyn Fn(&[VethAttachment]) -> String + Send + Sync>;
 
 /// Input for `nft -f` that replaces some tables.
 #[derive(Clone)]
-pub enum NftScript {
+pub(crate) enum NftScript {
     /// The text itself.
     Text(String),
     /// Containers' links, and the function that writes the text for any selection of them.
@@ -19,7 +19,7 @@ pub enum NftScript {
 
 impl NftScript {
     /// A script to which each routed link adds elements or chains of its own. Links on a bridge may share theirs.
-    pub fn per_link(
+    pub(crate) fn per_link(
         links: &Arc<[VethAttachment]>,
         write: impl Fn(&[VethAttachment]) -> String + Send + Sync + 'static,
     ) -> Self {
@@ -28,7 +28,7 @@ impl NftScript {
 
     /// The whole text.
     #[must_use]
-    pub fn text(&self) -> Cow<'_, str> {
+    pub(crate) fn text(&self) -> Cow<'_, str> {
         match self {
             Self::Text(text) => text.into(),
             Self::PerLink(links, write) => write(links).into(),

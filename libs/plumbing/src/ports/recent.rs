@@ -17,7 +17,7 @@ const REMEMBERED: Duration = Duration::from_secs(600);
 
 /// A port that ended with its link.
 #[derive(Debug, Clone)]
-pub struct EndedPort {
+pub(crate) struct EndedPort {
     /// The port as it was published.
     pub port: PublishedPort,
     /// The container's id and the path of its namespace. A path alone may be used again for another container.
@@ -28,11 +28,11 @@ pub struct EndedPort {
 
 /// The latest [`MAX_PORTS`] ports that ended, oldest first.
 #[derive(Debug, Clone, Default)]
-pub struct RecentPorts(VecDeque<(Instant, EndedPort)>);
+pub(crate) struct RecentPorts(VecDeque<(Instant, EndedPort)>);
 
 impl RecentPorts {
     /// Remembers that a port has ended.
-    pub fn insert(&mut self, ended: EndedPort, now: Instant) {
+    pub(crate) fn insert(&mut self, ended: EndedPort, now: Instant) {
         while self.0.len() >= MAX_PORTS || self.0.front().is_some_and(|(since, _)| now - *since >= REMEMBERED) {
             self.0.pop_front();
         }
@@ -40,7 +40,7 @@ impl RecentPorts {
     }
 
     /// The ports that ended a moment ago.
-    pub fn at(&self, now: Instant) -> impl Iterator<Item = &EndedPort> {
+    pub(crate) fn at(&self, now: Instant) -> impl Iterator<Item = &EndedPort> {
         self.0.iter().filter(move |(since, _)| now - *since < REMEMBERED).map(|(_, ended)| ended)
     }
 }

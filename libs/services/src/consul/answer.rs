@@ -50,7 +50,7 @@ pub struct ConsulNode<'a> {
 /// The shares of new connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct ConsulWeights {
+pub(crate) struct ConsulWeights {
     /// The weight while the instance is passing.
     pub passing: u16,
     /// The weight while it has a warning.

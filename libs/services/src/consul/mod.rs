@@ -9,7 +9,7 @@ mod ports;
 mod time;
 
 pub use answer::{
-    ConsulCatalogService, ConsulCheck, ConsulFilter, ConsulNode, ConsulService, ConsulView, ConsulWeights, HOST_CHECK,
+    ConsulCatalogService, ConsulCheck, ConsulFilter, ConsulNode, ConsulService, ConsulView, HOST_CHECK,
     NODE_MAINTENANCE, ServiceEntry, check_of, host_check, meta, service_of,
 };
 pub use body::{CheckUpdate, catalog, catalog_end, check, check_update, service};

@@ -117,7 +117,7 @@ impl KubernetesTables {
 
     /// Whether the tables stay within [`MAX_ENTRIES`] after these changes.
     #[must_use]
-    pub fn has_room_for(&self, changes: &TableChanges) -> bool {
+    pub(crate) fn has_room_for(&self, changes: &TableChanges) -> bool {
         let added = changes.services.values().flatten().map(service_entries).sum::<usize>()
             + changes.slices.values().flatten().map(slice_entries).sum::<usize>()
             + changes.mesh.values().flatten().map(mesh_entries).sum::<usize>();

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use overlay_wire::dns_relay::RelayedLink;
 
-use super::{DnsLabel, DnsZone, address_list};
+use super::{DnsLabel, DnsZone};
 use crate::addresses::NameAddresses;
 
 impl DnsZone {
@@ -56,22 +56,6 @@ impl DnsZone {
         let all = self.containers.get(&*join_labels(labels)?)?;
         let links = self.networks.links_of(&client);
         Some(all.only(|address| links.iter().any(|link| may_reach(*link, address)))).filter(|found| !found.is_empty())
-    }
-
-    /// Lists the names that led to this host in an earlier zone, and now lead only to another in the same network.
-    #[must_use]
-    pub fn moved_since(&self, earlier: &Self) -> BTreeMap<String, Vec<IpAddr>> {
-        let mut moved = BTreeMap::new();
-        for (name, before) in earlier.local.iter().filter(|(name, before)| self.local.get(*name) != Some(*before)) {
-            for network in address_list(before).into_iter().map(|address| earlier.networks.network_of(address)) {
-                if self.in_network(&self.local, name, network).is_none()
-                    && let Some(now) = self.in_network(&self.containers, name, network)
-                {
-                    moved.insert(format!("{}.{network}", String::from_utf8_lossy(name)), address_list(&now));
-                }
-            }
-        }
-        moved
     }
 
     /// The containers of a name in the network of a link.

@@ -183,12 +183,6 @@ impl Gossip {
         self.trust.certificate()
     }
 
-    /// The current status of this host's certificate.
-    #[must_use]
-    pub fn own_certificate_status(&self) -> CertificateStatus {
-        self.trust.cert_status()
-    }
-
     /// The keys of the currently trusted authorities. Save them for the next start.
     #[must_use]
     pub fn trusted(&self) -> &[IdentityPublic] {

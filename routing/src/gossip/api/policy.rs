@@ -21,7 +21,7 @@ impl Gossip {
 
     /// Whether a host, this one included, may write the cluster's policy now.
     #[must_use]
-    pub fn has_policy_right(&self, host: HostId) -> bool {
+    pub(crate) fn has_policy_right(&self, host: HostId) -> bool {
         self.trust.may_write_policy(&self.transport.peers, host)
     }
 

@@ -269,7 +269,7 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     set_time(&mut sim, NOW + 2 * DAY);
     let status = |sim: &Sim, at: usize| sim.nodes[at].gossip.member(key(4).host_id()).expect("a member").standing;
     assert!((0..4).all(|at| status(&sim, at) == CertificateStatus::Expired));
-    assert_eq!(sim.nodes[4].gossip.own_certificate_status(), CertificateStatus::Expired);
+    assert_eq!(sim.nodes[4].gossip.trust.cert_status(), CertificateStatus::Expired);
     announce(&mut sim, 4, &["172.20.1.0/24", "172.20.2.0/24"]);
     sim.run_for(SECOND * 5);
     assert!(owned(&sim, "10.42.5.1") && owned(&sim, "172.20.1.1"));

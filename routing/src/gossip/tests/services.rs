@@ -11,7 +11,7 @@ use overlay_wire::service::{Health, Instance, Registration};
 
 use super::certified::{all_know_all, ca, certify, cluster, said};
 use super::sim::Sim;
-use crate::gossip::{SERVICES_LABEL, VIRTUAL_HOST_KEYS};
+use crate::gossip::services::{SERVICES_LABEL, VIRTUAL_HOST_KEYS};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -121,7 +121,7 @@ fn certificate_with(member: &MemberGrants, networks: &BTreeSet<Prefix>) -> Certi
     certificate
 }
 
-/// Adds a grant to one of the certificates, and returns all members that then hold its prefix.
+/// Adds a grant to one of the certificates.
 fn add_grant(
     certificates: &mut BTreeMap<HostId, Certificate>,
     host: HostId,

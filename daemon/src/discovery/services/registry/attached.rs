@@ -20,7 +20,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When saving fails. Nothing has changed then.
-    pub fn attach(
+    pub(crate) fn attach(
         &self,
         attachment: &OwningEndpoint,
         instances: Vec<Registration>,
@@ -70,7 +70,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When saving fails.
-    pub fn drain_endpoint(&self, endpoint: &str) -> Result<bool, RegistryError> {
+    pub(crate) fn drain_endpoint(&self, endpoint: &str) -> Result<bool, RegistryError> {
         if !self.is_attached(endpoint) {
             return Ok(false);
         }
@@ -86,7 +86,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// When saving fails.
-    pub fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
+    pub(crate) fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
         let reason = fault.map(|fault| format!("{ENGINE_REASON}{fault}"));
         let is_stale = |entry: &RegistryEntry| {
             let is_ours = entry.maintenance.as_ref().is_none_or(|it| it.starts_with(ENGINE_REASON));
@@ -104,13 +104,13 @@ impl ServiceRegistry {
 
     /// Whether instances run in a container.
     #[must_use]
-    pub fn is_attached(&self, endpoint: &str) -> bool {
+    pub(crate) fn is_attached(&self, endpoint: &str) -> bool {
         self.state.lock().entries.values().any(|entry| is_of(entry, endpoint))
     }
 
     /// Removes instances whose endpoint is gone, and hides those whose container is absent. Returns whether there is a change to
     /// publish. It is saved later, since a restart repeats this step.
-    pub fn retain_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
+    pub(crate) fn retain_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
         let is_there =
             |it: &OwningEndpoint| attachments.get(&it.endpoint).is_some_and(|attachment| attachment.lease == it.lease);
         let is_over = |entry: &RegistryEntry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));

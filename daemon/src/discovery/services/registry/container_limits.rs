@@ -17,7 +17,7 @@ pub(super) const MAX_PER_CONTAINER: usize = 16;
 
 /// The requester of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RegistryActor {
+pub(crate) enum RegistryActor {
     /// A user of the host or a container engine, who may change every instance.
     Host,
     /// The container at this address, which may change only the instances there.
@@ -93,7 +93,7 @@ impl ServiceRegistry {
     ///
     /// # Errors
     /// As [`Self::register`], and when the id belongs to somebody else or the container has used up its share.
-    pub fn register_guest(
+    pub(crate) fn register_guest(
         &self,
         attachment: OwningEndpoint,
         registration: Registration,

@@ -38,7 +38,7 @@ pub(super) struct PodIsolation {
 impl PodClass {
     /// Whether any policy applies to the pod in this direction.
     #[must_use]
-    pub fn is_subject(&self, direction: PolicyDirection) -> bool {
+    pub(crate) fn is_subject(&self, direction: PolicyDirection) -> bool {
         let class = &self.0[direction as usize];
         class.isolation.is_some() || class.as_subject.groups() > 0
     }
@@ -57,7 +57,7 @@ impl NetworkPolicySet {
 
     /// The same for a pod whose namespace has these labels, whether or not that namespace still exists.
     #[must_use]
-    pub fn classify_in(&self, pod: &Pod, namespace: &ObjectLabels) -> PodClass {
+    pub(crate) fn classify_in(&self, pod: &Pod, namespace: &ObjectLabels) -> PodClass {
         let sets: Vec<_> = self.sets_of(pod, namespace).collect();
         PodClass(PolicyDirection::ALL.map(|direction| {
             let list = self.list(direction);

@@ -17,7 +17,7 @@ impl NetworkPolicySet {
 
     /// Says why a pod's policy denies a flow, or would without audit.
     #[must_use]
-    pub fn describe_denial(&self, direction: PolicyDirection, source: DenialSource) -> String {
+    pub(crate) fn describe_denial(&self, direction: PolicyDirection, source: DenialSource) -> String {
         match source {
             DenialSource::Rule(rule) => format!("{} denies it", self.describe_rule(direction, rule)),
             DenialSource::Isolation(policy) => {
@@ -28,7 +28,7 @@ impl NetworkPolicySet {
 
     /// Says what was decided in one direction.
     #[must_use]
-    pub fn describe_verdict(&self, direction: PolicyDirection, verdict: PodVerdict) -> String {
+    pub(crate) fn describe_verdict(&self, direction: PolicyDirection, verdict: PodVerdict) -> String {
         let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
         match verdict {
             PodVerdict::Open => "no policy decides, so it passes".to_owned(),

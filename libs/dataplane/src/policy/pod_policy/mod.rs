@@ -51,7 +51,7 @@ pub struct PodVerdicts {
 
 impl PodVerdicts {
     /// The directions that apply, in order, with their verdicts.
-    pub fn by_direction(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
+    pub(crate) fn by_direction(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
         PolicyDirection::ALL
             .into_iter()
             .zip([self.egress, self.ingress])

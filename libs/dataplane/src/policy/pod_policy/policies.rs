@@ -93,7 +93,7 @@ impl NetworkPolicySet {
 
     /// Whether some rule names a domain, exactly or by a wildcard. The name is in lower case and has no final dot.
     #[must_use]
-    pub fn names_domain(&self, name: &str) -> bool {
+    pub(crate) fn names_domain(&self, name: &str) -> bool {
         self.list(PolicyDirection::Egress).domains_of(name).next().is_some()
     }
 

@@ -69,7 +69,7 @@ impl EncapsulatorBatch {
 
     /// The socket, for polling.
     #[must_use]
-    pub fn raw_fd(&self) -> RawFd {
+    pub(crate) fn raw_fd(&self) -> RawFd {
         self.socket.as_raw_fd()
     }
 

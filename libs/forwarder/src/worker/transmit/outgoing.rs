@@ -34,7 +34,7 @@ impl InnerInfo {
 
 /// One packet to send, or the segments of a super-packet.
 #[derive(Debug)]
-pub enum OutgoingPackets<'a> {
+pub(crate) enum OutgoingPackets<'a> {
     /// One inner packet.
     Packet(&'a [u8]),
     /// A super-packet.

@@ -269,7 +269,7 @@ pub enum IngressWarning {
 impl IngressWarning {
     /// Whether clients, backends or operators can notice it.
     #[must_use]
-    pub fn is_difference(&self) -> bool {
+    pub(crate) fn is_difference(&self) -> bool {
         let is_note = matches!(
             self,
             Self::IgnoredAnnotation(_)
@@ -286,7 +286,7 @@ impl IngressWarning {
 
     /// The warning for serving several classes together, which people use to keep private hosts apart.
     #[must_use]
-    pub fn for_classes(classes: &BTreeSet<&str>) -> Option<Self> {
+    pub(crate) fn for_classes(classes: &BTreeSet<&str>) -> Option<Self> {
         (classes.len() > 1).then(|| Self::MixedClasses(classes.iter().map(ToString::to_string).collect()))
     }
 }
