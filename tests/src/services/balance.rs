@@ -120,7 +120,7 @@ pub(super) fn maglev(run: &Run) -> Result<Vec<Figure>> {
         let choice = |host: &str| -> Result<String> {
             // A host that stalls counts as down for a moment, and the others then choose among fewer instances.
             let (answer, _) = wait_for(&format!("{host} to choose among all instances"), LIMIT, || {
-                let answer = lab.ctl_json(host, &["lb", "explain", "web", "--client", &client]).ok()?;
+                let answer = lab.ctl_json(host, &["lb", "explain", "web", "--from", &client]).ok()?;
                 let open = answer["choices"][0]["candidates"].as_array()?.iter().filter(|it| it["share"] != 0).count();
                 (open == 6).then_some(answer)
             })?;

@@ -82,8 +82,7 @@ fn concurrent_commands_all_count(subject: &str, hosts: &[&str], count: usize) {
     let options = ["--max-connections 4711", "--connects-per-sec 4712", "--lb maglev"];
     let mut commands = options.map(|option| format!("service set web {option}")).to_vec();
     let headers: Vec<String> = (commands.len()..count).map(|number| format!("x-key-{number:03}")).collect();
-    let starts =
-        ["site set a.test --set", "site set a.test --set", "site set b.test --set", "service set web --http-set"];
+    let starts = ["site set a.test --set", "site set a.test --set", "site set b.test --set", "service set web --set"];
     for (header, start) in headers.iter().zip(starts.iter().cycle()) {
         commands.push(format!("{start} response_headers.set.{header}=yes"));
     }

@@ -130,7 +130,7 @@ fn rule_is_named_although_routes_have_changed_since() {
     let before = revision();
     overlay.lab.ctl_ok("h1", &["network", "create", "later"]).unwrap();
     assert_ne!(revision(), before);
-    let file = Running::start(&overlay, "h1", directory.path(), &["--back", "50s", "-c", "1", "udp/7803"]).end();
+    let file = Running::start(&overlay, "h1", directory.path(), &["--since", "50s", "-c", "1", "udp/7803"]).end();
     let packets = tshark(&file, "udp", &["frame.comment"]);
     assert!(packets[0][0].contains("rule 1: deny udp/7803"), "{packets:?}");
     apply(&overlay, "h1", None);
@@ -202,7 +202,7 @@ fn what_was_kept_is_found_after_the_fact() {
     let before = denial.count().unwrap();
     send(&overlay, 7831, 2);
     denial.wait_for_count(before + 2).unwrap();
-    let file = Running::start(&overlay, "h1", directory.path(), &["--back", "60s", "-c", "2", "udp/7831"]).end();
+    let file = Running::start(&overlay, "h1", directory.path(), &["--since", "60s", "-c", "2", "udp/7831"]).end();
     let packets = tshark(&file, "udp.dstport == 7831", &["frame.comment"]);
     assert_eq!(packets.len(), 2, "{packets:?}");
     assert!(packets.iter().all(|packet| packet[0].contains("policy_deny")), "{packets:?}");

@@ -79,7 +79,7 @@ fn flows_of_other_hosts_are_shown_with_names_and_rules_to_hosts_with_the_right()
         lines.iter().filter_map(|it| it.destination.port).filter(|it| *it >= 20_000).collect::<Vec<_>>()
     };
     wait_for("all lines", MAX_WAIT, || {
-        let shown = BTreeSet::from_iter(ports(&past(lab, "h1", "--host h2").0));
+        let shown = BTreeSet::from_iter(ports(&past(lab, "h1", "--hosts h2").0));
         (20_000..21_000).filter(|port| !shown.contains(port)).take(400).for_each(to_server);
         (shown.len() == 1000).then_some(())
     })?;
@@ -100,7 +100,7 @@ fn flows_of_other_hosts_are_shown_with_names_and_rules_to_hosts_with_the_right()
 
     // A watcher goes on after a crash of the watched daemon, and of its own.
     let shown = tempfile::NamedTempFile::new()?;
-    let live = [&program, "flow", "watch", "--host", "h2", "--to", "10.42.201.0/24"];
+    let live = [&program, "flow", "watch", "--hosts", "h2", "--to", "10.42.201.0/24"];
     let mut watcher = lab.command("h1", &live)?.stdout(shown.reopen()?).spawn()?;
     let survived = [(None, 7001), (Some("h2"), 7002), (Some("h1"), 7003)].into_iter().try_for_each(|(host, port)| {
         if let Some(host) = host {
@@ -122,11 +122,11 @@ fn flows_of_other_hosts_are_shown_with_names_and_rules_to_hosts_with_the_right()
     // h3 has the label, and h2 has nothing.
     wait_for("h2's lines on h3", MAX_WAIT, || {
         to_server(6000);
-        past(lab, "h3", "--host h2 --port 6000").0.pop()
+        past(lab, "h3", "--hosts h2 --port 6000").0.pop()
     })?;
     let (lines, gaps) = past(lab, "h2", "");
     assert!(!lines.is_empty() && lines.iter().all(|line| line.host == "h2") && gaps.contains("watch=flows"), "{gaps}");
-    assert_eq!(cluster.refused("h2", &["flow", "watch", "--once", "--host", "h3"])?.0, 6);
+    assert_eq!(cluster.refused("h2", &["flow", "watch", "--once", "--hosts", "h3"])?.0, 6);
     // This request skips the asker's own check, so it is the other host that refuses.
     let refusal = || {
         let url = "http://127.0.0.1:8500/v1/overlay/nodes/h3/checks";

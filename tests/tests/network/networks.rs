@@ -458,8 +458,9 @@ fn addresses_have_holders_rest_after_use_and_are_put_right() {
     assert_eq!(held(lab, "h1", first.v4.into()).as_deref(), Some("used held"));
     // Refused with the holder's name: on this host, and on another.
     let view = lab.add_namespace("wants").unwrap();
-    let claim =
-        |address: &str| refused(lab, "h1", &["endpoint", "add", "wants", "--netns", view.namespace(), "--ip", address]);
+    let claim = |address: &str| {
+        refused(lab, "h1", &["endpoint", "add", "wants", "--netns", view.namespace(), "--address", address])
+    };
     let (code, said) = claim(&first.v4.to_string());
     assert!(code == 5 && said.contains("endpoint held has it"), "{code} {said}");
     let (code, said) = claim(&overlay.container("h2c1").v4.to_string());

@@ -92,7 +92,7 @@ fn assert_dropped(overlay: &Overlay, port: u16, host: &str, reason: &str) {
 /// Runs a live trace on h1 until it shows what is wanted. It watches for two seconds, in which a busy machine may forward nothing.
 fn assert_shown_live(overlay: &Overlay, words: &[&str], is_shown: impl Fn(&str) -> bool) {
     let shown = || {
-        let live = ctl(overlay, "h1", &[&["trace"], words, &["--live", "--for", "2s"]].concat());
+        let live = ctl(overlay, "h1", &[&["trace"], words, &["--live", "--duration", "2s"]].concat());
         let text = String::from_utf8(live.stdout).unwrap();
         if !is_shown(&text) {
             timing::late(format_args!("two seconds of a live trace did not show packets both ways: {text:?}"));
@@ -155,11 +155,11 @@ fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
     for (arguments, wanted) in [
         (vec![from.as_str(), to.as_str()], 0),
         (vec![overlay.container("h1c1").view.namespace(), "h2"], 0),
-        (vec![&from, &to, "--dport", "7710"], 20),
+        (vec![&from, &to, "--port", "7710"], 20),
         // A host answers the DNS queries of its own containers only.
-        (vec![&from, "h1", "-p", "udp", "--dport", "53"], 0),
-        (vec![&from, "h1", "-p", "udp", "--dport", "54"], 20),
-        (vec![&from, "h2", "-p", "udp", "--dport", "53"], 20),
+        (vec![&from, "h1", "-p", "udp", "--port", "53"], 0),
+        (vec![&from, "h1", "-p", "udp", "--port", "54"], 20),
+        (vec![&from, "h2", "-p", "udp", "--port", "53"], 20),
         (vec![&from, "10.42.77.1"], 21),
         (vec![&from, "10.42.2.200"], 21),
         (vec![&from, &to, "--size", "9000"], 23),
@@ -170,11 +170,11 @@ fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
     ] {
         assert_eq!(in_time(|| code(&arguments)), wanted, "{arguments:?}");
     }
-    let why = ctl(&overlay, "h1", &["trace", &from, &to, "--dport", "7710", "--why-not"]);
+    let why = ctl(&overlay, "h1", &["trace", &from, &to, "--port", "7710", "--why-not"]);
     let why = String::from_utf8(why.stdout).unwrap();
     assert!(why.starts_with("denied by policy on h1: rule 1"), "{why}");
     assert!(why.contains(&format!("allow tcp/7710 from {from} to {to}")) && why.lines().count() == 2, "{why}");
-    let json = ctl(&overlay, "h1", &["-j", "trace", &from, &to, "--dport", "7710"]);
+    let json = ctl(&overlay, "h1", &["-j", "trace", &from, &to, "--port", "7710"]);
     let json: Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!((&json["schema"], &json["outcome"]), (&"overlay.trace/v1".into(), &"denied".into()));
     apply(&overlay, "h1", None);
@@ -211,7 +211,7 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     wait_for("an answer of the service", MAX_WAIT, answer).unwrap();
     let asking = services::Crowd::start(client.view.namespace(), service, 1, 10);
     let from = client.v4.to_string();
-    assert_shown_live(&overlay, &[&from, "web", "--dport", "80"], |text| {
+    assert_shown_live(&overlay, &[&from, "web", "--port", "80"], |text| {
         text.contains("live  out") && text.contains("live  in")
     });
     let met = asking.finish().unwrap();

@@ -126,7 +126,7 @@ fn hosts_start_restart_and_stop_both_kinds_of_proxy() -> Result<()> {
     assert!(proxies().is_empty());
 
     // Only the mesh's proxy can give this answer.
-    lab.ctl("h2", "service set shop --http --http-set fault={status=418}")?;
+    lab.ctl("h2", "service set shop --http --set fault={status=418}")?;
     lab.await_output("h1c1 -- curl -sSim5 shop.svc.overlay.internal", |answer| answer.starts_with("HTTP/1.1 418"))
 }
 

@@ -107,15 +107,15 @@ fn path_to_a_service_is_told_through_to_the_instance() {
         (output.status.code().unwrap(), steps)
     };
     for to in ["told", &v4.to_string()] {
-        let (code, steps) = trace(to, &["--dport", "80"]);
+        let (code, steps) = trace(to, &["--port", "80"]);
         assert_eq!((code, steps[0].0.as_str()), (0, "service"), "{steps:?}");
         assert!(steps[0].1.contains("h2/told at") && steps.last().unwrap().1.contains("container"), "{steps:?}");
     }
-    let (code, steps) = trace("told", &["--dport", "81"]);
+    let (code, steps) = trace("told", &["--port", "81"]);
     assert!(code == 21 && steps.len() == 1 && steps[0].1.contains("tcp/80 of told"), "{code} {steps:?}");
     assert_eq!(trace("told", &["-p", "icmp"]).0, 0);
     overlay.lab.ctl_ok("h2", &["instance", "drain", "told"]).unwrap();
-    wait_for("the end of new connections", MAX_WAIT, || (trace("told", &["--dport", "80"]).0 == 21).then_some(()))
+    wait_for("the end of new connections", MAX_WAIT, || (trace("told", &["--port", "80"]).0 == 21).then_some(()))
         .unwrap();
     overlay.lab.ctl_ok("h2", &["instance", "rm", "told"]).unwrap();
 }

@@ -38,7 +38,7 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     connection.ask()?;
     let flows = on_n1(&format!("flow list --from {}", client.addresses[0]))?;
     ensure!(flows.contains("default/server"), "flow list does not name the other node's pod: {flows}");
-    let trace = on_n1(&format!("trace default/client default/sought --dport {POD_PORT}"))?;
+    let trace = on_n1(&format!("trace default/client default/sought --port {POD_PORT}"))?;
     ensure!(trace.contains(&sought.addresses[0].to_string()), "trace does not find the other node's pod: {trace}");
 
     ask(&banned.network, at(&client)).context("before the rule")?;

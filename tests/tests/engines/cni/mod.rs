@@ -114,7 +114,7 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
     assert!(ping(&overlay.container("h2c1").view, "-c 1 -W 30", "10.42.1.77").unwrap().is_lossless());
     second.call("DEL", &[]).ok();
     // Others wait until it has rested.
-    let stranger = ["endpoint", "add", "stranger", "--netns", view.namespace(), "--ip", "10.42.1.77"];
+    let stranger = ["endpoint", "add", "stranger", "--netns", view.namespace(), "--address", "10.42.1.77"];
     assert!(overlay.lab.ctl_ok("h1", &stranger).unwrap_err().to_string().contains("in cooldown"));
 }
 
@@ -123,7 +123,17 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
 fn endpoint_that_is_added_again_gets_its_fixed_addresses_at_once() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("fixed").unwrap();
-    let add = ["endpoint", "add", "fixed", "--netns", view.namespace(), "--ip", "10.42.1.78", "--ip", "fd42:0:0:1::78"];
+    let add = [
+        "endpoint",
+        "add",
+        "fixed",
+        "--netns",
+        view.namespace(),
+        "--address",
+        "10.42.1.78",
+        "--address",
+        "fd42:0:0:1::78",
+    ];
     for _ in 0..2 {
         overlay.lab.ctl_ok("h1", &add).unwrap();
         overlay.lab.ctl_ok("h1", &["endpoint", "rm", "fixed"]).unwrap();

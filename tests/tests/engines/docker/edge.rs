@@ -37,7 +37,7 @@ fn containers_are_reached_at_a_public_address_and_leave_with_an_egress_address()
     let (page, _) = wait_for("the page", LIMIT, || netns::within(outside.namespace(), fetch).ok()).unwrap();
     assert!(page.ends_with("the page"), "{page}");
 
-    ctl("egress add mail --label role=mail --address 192.0.2.90 --via h2").unwrap();
+    ctl("egress add mail --label role=mail --address 192.0.2.90 --hosts h2").unwrap();
     let knows_it = || lab.ctl_ok("h1", &["egress", "show", "mail"]).ok();
     wait_for("h1 to know the rule", LIMIT, knows_it).unwrap();
     let server = netns::within(outside.namespace(), || Ok(TcpListener::bind("0.0.0.0:25")?)).unwrap();

@@ -375,7 +375,7 @@ fn edge_addresses_are_shown_only_while_there_are_some() {
     visit(&browser, "hosts");
     assert!(is_hidden());
     let own = lab.host("h2").unwrap().underlay_v4().to_string();
-    lab.ctl_ok("h1", &["egress", "add", "mail", "--label", "a=b", "--address", &own, "--via", "h2"]).unwrap();
+    lab.ctl_ok("h1", &["egress", "add", "mail", "--label", "a=b", "--address", &own, "--hosts", "h2"]).unwrap();
     until(&browser, "#edge", &[&own, "egress address of mail", "h2"]);
     assert!(!is_hidden());
     lab.ctl_ok("h1", &["egress", "rm", "mail"]).unwrap();

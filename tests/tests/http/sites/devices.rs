@@ -163,15 +163,15 @@ fn device_has_its_name_wherever_traffic_is_explained() -> Result<()> {
 
     let test_shop = format!("policy test laptop {} tcp/80", scene.servers[0].address.ip());
     for host in ["h1", "h2"] {
-        scene.await_output(host, "trace laptop shop-1 --dport 80", &["is device:laptop", "\npasses\n"])?;
+        scene.await_output(host, "trace laptop shop-1 --port 80", &["is device:laptop", "\npasses\n"])?;
         scene.await_output(host, "trace shop-1 device:laptop", &["closed to the cluster"])?;
         scene.await_output(host, &test_shop, &["allow: ", "device:laptop"])?;
         scene.await_output(host, "flow watch --once --local --from laptop", &["tcp device:laptop ("])?;
     }
     for (words, text) in [
-        ("trace laptop books-1 --dport 80", "`allow tcp/80 from device:laptop to net:books`"),
-        ("trace h1 laptop --dport 22", "to device:laptop`"),
-        ("trace laptop h1 -p udp --dport 53", "to this host's DNS server"),
+        ("trace laptop books-1 --port 80", "`allow tcp/80 from device:laptop to net:books`"),
+        ("trace h1 laptop --port 22", "to device:laptop`"),
+        ("trace laptop h1 -p udp --port 53", "to this host's DNS server"),
         ("trace laptop 198.51.100.7", "leads only into the cluster"),
         ("trace device:tablet h1", "overlayctl device list"),
         ("policy test device:laptop phone", "closed to the cluster"),

@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     fn admits_h2(&self, host: &str, port: u16) -> bool {
-        self.ctl(host, &format!("trace h2 {host} --dport {port}")).is_ok()
+        self.ctl(host, &format!("trace h2 {host} --port {port}")).is_ok()
     }
 
     /// The rights that h2 has, mostly as h1 sees them.
@@ -102,7 +102,7 @@ fn joiner_gets_the_rights_of_a_name_only_by_invitation_or_grant() -> Result<()> 
     cluster.ctl("h1", "site add shop.test --to shop --hosts h2")?;
     cluster.ctl("h1", "site allow *.apps.test --hosts h2")?;
     cluster.ctl("h1", "service add shop -p 80 --public 192.0.2.81 --public-hosts h2")?;
-    cluster.ctl("h1", "egress add mail --label role=mail --address 192.0.2.82 --via h2")?;
+    cluster.ctl("h1", "egress add mail --label role=mail --address 192.0.2.82 --hosts h2")?;
     cluster.own_policy(
         "h1",
         "allow tcp/22 from host:h2 to any\ndeny tcp/23 from host:h2 to any\nallow tcp/23 from any to any",
@@ -145,7 +145,7 @@ fn own_rules_remember_their_hosts_and_instances_across_a_restart() -> Result<()>
     assert!(cluster.admits_h2("h3", 22));
     cluster.replace_h2(&[])?;
 
-    let reaches_db = || cluster.ctl("h3", &format!("trace {client} 192.0.2.100 --dport 5432")).is_ok();
+    let reaches_db = || cluster.ctl("h3", &format!("trace {client} 192.0.2.100 --port 5432")).is_ok();
     assert!(reaches_db());
     cluster.ctl("h1", "instance add db 192.0.2.100:5432 --external --id db-1")?;
     assert!(wait_at_most(MAX_WAIT, || !reaches_db()));

@@ -98,9 +98,9 @@ fn trace_names_the_commands_that_bring_a_foreign_network_in() -> Result<()> {
             Ok(())
         })
     };
-    let query = "10.99.0.1 h1 -p udp --dport 53";
+    let query = "10.99.0.1 h1 -p udp --port 53";
 
-    for words in ["10.99.0.1 far", "far 10.99.0.1", "10.99.0.1 none-mesh --dport 80", query] {
+    for words in ["10.99.0.1 far", "far 10.99.0.1", "10.99.0.1 none-mesh --port 80", query] {
         await_trace(words, &format!("`overlayctl {ADD}` on h1, and `overlayctl {GRANT}`"))?;
     }
 

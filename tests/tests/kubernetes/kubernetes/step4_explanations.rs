@@ -51,7 +51,7 @@ fn flow_list_names_the_pod_and_the_service() {
 fn trace_takes_pods_and_services() {
     in_turn(|shared| {
         let [one, two, _] = shared.who()?;
-        let trace = |to: &str, port: u16| format!("trace default/{} default/{to} --dport {port}", one.name);
+        let trace = |to: &str, port: u16| format!("trace default/{} default/{to} --port {port}", one.name);
         let to_pod = shared.overlayctl("n1", &trace(&two.name, POD_PORT))?;
         ensure!(to_pod.contains(&two.addresses[0].to_string()) && to_pod.contains("n2"), "{to_pod}");
         // As the manual does it: in our pod on the client's node.

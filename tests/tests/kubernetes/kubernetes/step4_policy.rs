@@ -202,9 +202,9 @@ fn trace_names_the_policy_and_its_rule() {
         wait_for_policies(&shared.cluster, &scene.to_one(second), &scene.to_one(first))?;
         for (client, words) in [(second, "default/one, ingress rule 2 allows"), (first, "default/one isolates")] {
             let from = format!("default/{}", client.name);
-            let output = shared.cluster.lab().ctl("n2", &["trace", &from, "pod/default/one", "--dport", "8080"])?;
+            let output = shared.cluster.lab().ctl("n2", &["trace", &from, "pod/default/one", "--port", "8080"])?;
             ensure!(String::from_utf8_lossy(&output.stdout).contains(&format!("NetworkPolicy {words}")), "{output:?}");
-            let watch = format!("overlayctl flow watch --once --host n2 --namespace default --from {from} --to one");
+            let watch = format!("overlayctl flow watch --once --hosts n2 --namespace default --from {from} --to one");
             eventually("the flow to be watched", || {
                 let output = shared.cluster.host(API_HOST).command(&Vec::from_iter(watch.split(' ')))?.output()?;
                 let lines = String::from_utf8_lossy(&output.stdout);

@@ -153,7 +153,7 @@ fn example_of_a_load_balancer_is_reached_by_a_client_in_both_families() {
             eventually("a trace from the announcer", || {
                 let node = wait_announced(shared, segment, assigned[0], 2)?;
                 let trace =
-                    shared.overlayctl(&node, &format!("trace {client} {} -p tcp --dport 80 --json", assigned[0]))?;
+                    shared.overlayctl(&node, &format!("trace {client} {} -p tcp --port 80 --json", assigned[0]))?;
                 ensure!(trace.contains("\"edge\""), "{trace}");
                 Ok(())
             })?;

@@ -82,8 +82,8 @@ fn live_trace_shows_the_packets_of_a_flow_that_was_in_the_kernel() {
     let _logs = site.lab.logs_on_failure();
     let pair = site.carried_pair(Protocol::Udp);
     let [from, to] = pair.ends;
-    let ports = format!("--sport {} --dport {}", from.port(), to.port());
-    let line = format!("trace {} {} -p udp {ports} --live --for 2s", from.ip(), to.ip());
+    let ports = format!("--source-port {} --port {}", from.port(), to.port());
+    let line = format!("trace {} {} -p udp {ports} --live --duration 2s", from.ip(), to.ip());
     let (mut last, mut longest_pause) = (Instant::now(), Duration::ZERO);
     let traced = std::thread::scope(|scope| {
         let trace = scope.spawn(|| site.ctl("h1", &line));

@@ -29,7 +29,10 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
     let (fixed, server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE), Server::start(&site.outside));
     let exempt = site.lan.add_machine(site.lab(), "exempt", 101).unwrap();
     let (_exempt, [v4, v6]) = (Server::start(&exempt), fixed);
-    site.ctl("h3", &format!("egress add mail --label role=mail --address {v4},{v6} --via h2 --except 192.0.2.101/32"));
+    site.ctl(
+        "h3",
+        &format!("egress add mail --label role=mail --address {v4},{v6} --hosts h2 --except 192.0.2.101/32"),
+    );
     assert_eq!(fixed.map(|address| site.announcer(address, 1)), ["h2"; 2]);
 
     let mut chosen = Vec::new();
@@ -43,7 +46,7 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
         assert_eq!([seen_as(&site.container(host).view, server[0]), seen_as(&view, Lan::addresses(101)[0])], [own; 2]);
         chosen.push(view);
     }
-    let trace = format!("trace mailh1 {} --dport {PORT}", server[0]);
+    let trace = format!("trace mailh1 {} --port {PORT}", server[0]);
     site.assert_says("h1", &trace, &["through h2", "out of the overlay, with the source 192.0.2.90"]);
 
     // A client from outside is answered the way it came.
@@ -88,7 +91,7 @@ fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_networ
     let _logs = site.lab().logs_on_failure();
     site.lab().expect_problems(&["ADDRESS_SPLIT"]);
     let (fixed, server) = (Lan::addresses(90)[0], Lan::addresses(OUTSIDE)[0]);
-    let rule = format!("egress add mail --label role=mail --address {fixed} --via");
+    let rule = format!("egress add mail --label role=mail --address {fixed} --hosts");
     site.ctl("h1", &format!("{rule} h2"));
     site.announcer(fixed, 1);
     let views = ["h1", "h2"].map(|host| attach(&site, host, &format!("mail{host}")));
@@ -144,7 +147,7 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
     let _logs = site.lab().logs_on_failure();
     let ([fixed, _], server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE)[0], Server::start(&site.outside));
     let view = attach(&site, "h1", "mail");
-    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h2,h3"));
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --hosts h2,h3"));
     site.announcer(fixed, 2);
     let [mut asking, mut listening] = [(); 2].map(|()| Client::soon(&view, (server, PORT)));
     assert_eq!([asking.seen_as, listening.seen_as], [fixed; 2]);
@@ -177,7 +180,7 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
         if is_frozen { site.signal(host, libc::SIGCONT) } else { _ = site.lab().start_daemon(host).unwrap() }
     }
     // Also if the container's own host becomes the gateway.
-    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h1"));
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --hosts h1"));
     site.await_move(fixed, "h1");
     catch_up();
     assert!(asking.echoes(300_000));
@@ -190,7 +193,7 @@ fn connection_outlives_the_return_of_a_gateway_that_never_knew_it_was_replaced()
     let _logs = site.lab().logs_on_failure();
     let ([fixed, _], server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE)[0], Server::start(&site.outside));
     let view = attach(&site, "h1", "mail");
-    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h2,h3"));
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --hosts h2,h3"));
     // The same host wins each time that both announce, so the second round at the latest cuts that one off.
     for _ in 0..2 {
         let host = site.announcer(fixed, 2);

@@ -53,7 +53,7 @@ fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_aw
         assert_eq!(answer.unwrap().1, (v4, 53).into());
     }
 
-    let trace = format!("trace {} {v4} --dport 80", Lan::addresses(OUTSIDE)[0]);
+    let trace = format!("trace {} {v4} --port 80", Lan::addresses(OUTSIDE)[0]);
     assert_eq!([v4, v6].map(|address| site.announcer(address, 1)), ["h1"; 2]);
     site.assert_says("h1", &trace, &["h1 announces it", "to the container web"]);
     site.assert_says("h3", &trace, &["the packet arrives at h1"]);
@@ -162,7 +162,7 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
         ("service set far --public 192.0.2.80", "the public address of web"),
         ("service set far --public 224.0.0.9", "reserved"),
         ("service set far --public-hosts h9", "no member `h9`"),
-        ("egress add out --label a=b --address 192.0.2.90,192.0.2.91 --via h1", "one of each family"),
+        ("egress add out --label a=b --address 192.0.2.90,192.0.2.91 --hosts h1", "one of each family"),
         ("egress rm out", "no egress rule"),
     ] {
         let said = site.refused("h1", words);
@@ -174,7 +174,7 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
     // Of requests for one address that come at the same time, one wins and the others are told.
     let rivals = std::thread::scope(|scope| {
         let lab = site.lab();
-        let add = |name| ["egress", "add", name, "--label", "a=b", "--address", "192.0.2.90", "--via", "h1"];
+        let add = |name| ["egress", "add", name, "--label", "a=b", "--address", "192.0.2.90", "--hosts", "h1"];
         let running = ["a", "b", "c", "d"].map(|name| scope.spawn(move || lab.ctl("h1", &add(name)).unwrap()));
         running.map(|rival| rival.join().unwrap())
     });

@@ -46,7 +46,7 @@ fn two_services_and_an_egress_rule_share_an_address_but_not_a_port() {
     assert!(said.contains("the public address of web, and both services have port 80"), "{said}");
 
     // The rule names one gateway, which then announces the address for the services too.
-    site.ctl("h1", &format!("egress add out --label role=mail --address {address} --via h3"));
+    site.ctl("h1", &format!("egress add out --label role=mail --address {address} --hosts h3"));
     wait_users(&site, address, 3);
     site.await_move(address, "h3");
     site.ctl("h2", &format!("endpoint label {} role=mail", mail.view.namespace()));

@@ -35,7 +35,7 @@ fn container_in_two_networks_finds_and_reaches_a_later_one_also_across_a_restart
         let near = netns::within(client.namespace(), || Ok(TcpStream::connect((address, 5432))?)).unwrap();
         [near, listener.accept().unwrap().0]
     });
-    ctl("h1", &format!("trace {} store --dport 5432", overlay.container("h1c1").v4));
+    ctl("h1", &format!("trace {} store --port 5432", overlay.container("h1c1").v4));
 
     lab.kill_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();

@@ -19,7 +19,7 @@ ip netns add one
 overlayctl endpoint add --netns one
 overlayctl site add old.example.com --set redirect.host=new.example.com
 overlayctl proxy add edge --hosts h1
-overlayctl service add api --port 80 --http-set redirect.host=new.example.com
+overlayctl service add api --port 80 --set redirect.host=new.example.com
 api=$(overlayctl service show api | sed -n 's/^  address  *\([0-9.]*\).*/\1/p')
 soon 'site_answers && mesh_answers'
 

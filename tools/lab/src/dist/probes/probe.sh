@@ -130,7 +130,7 @@ soon 'systemctl is-active overlay-proxy'
 # The mesh's proxy: a service starts it, it cannot read the other proxy's keys, and an installation replaces it.
 mesh() { systemctl show --property=MainPID --value overlay-mesh; }
 fails systemctl is-active overlay-mesh
-overlayctl service add api --port 80 --http-set redirect.host=new.example.com
+overlayctl service add api --port 80 --set redirect.host=new.example.com
 soon 'overlayctl mesh status | grep running'
 api=$(overlayctl service show api | sed -n 's/^  address  *\([0-9.]*\).*/\1/p')
 redirects="ip netns exec one curl -si -m 5 http://$api/ | grep 'location: http://new.example.com/'"
