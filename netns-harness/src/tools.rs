@@ -35,42 +35,11 @@ pub struct Download {
 pub const GATE_WALK: &str = "guides::walks::path_from";
 
 /// The older releases that tests run, each named by its number. None may be used in the gate.
-pub const OLDER_RELEASES: &[Download] = &[
-    Download {
-        name: "0.3.0",
-        users: &[
-            "devices::access::older_host",
-            "dynamic_dns::older_member",
-            "lanes::older_host",
-            "sites::dns_challenge::older_host",
-            "sites::labels::older_host",
-            "sites::newer_keys::older_proxy",
-            "sites::retirement::older_host",
-        ],
-        fetch: || older::build("0.3.0").map(drop),
-    },
-    Download {
-        name: "0.4.0",
-        users: &[
-            "authority::stolen::older_host",
-            "cluster_policy::older_host",
-            "lanes::ports::older_host",
-            "setup::promotion_passes_on_what_0_4",
-            "sites::newer_keys::proxy_of_0_4",
-        ],
-        fetch: || older::build("0.4.0").map(drop),
-    },
-    Download {
-        name: older::LAST_RELEASE,
-        users: &[
-            "box_key::daily_replacement",
-            "sites::devices::visitors::proxy_of_0_5",
-            "fresh_hosts::kinds::upgraded_",
-            "fresh_hosts::lived_in::upgrade_",
-        ],
-        fetch: || older::build_package(older::LAST_RELEASE).map(drop),
-    },
-];
+pub const OLDER_RELEASES: &[Download] = &[Download {
+    name: older::LAST_RELEASE,
+    users: &["upgrade::last_release::", "fresh_hosts::kinds::upgraded_", "fresh_hosts::lived_in::upgrade_"],
+    fetch: || older::build(older::LAST_RELEASE).map(drop),
+}];
 
 /// Every download of the system tests. Those that may install Debian packages come first.
 pub const DOWNLOADS: &[Download] = &[
@@ -141,6 +110,11 @@ pub const DOWNLOADS: &[Download] = &[
     Download { name: "h2spec", users: &["sites"], fetch: || h2spec().map(drop) },
     Download { name: "cnitool", users: &["cni"], fetch: || cnitool().map(drop) },
     Download { name: "boringtun-cli", users: &["interop_wireguard"], fetch: || boringtun_cli().map(drop) },
+    Download {
+        name: "the last release's package",
+        users: &["fresh_hosts::kinds::upgraded_", "fresh_hosts::lived_in::upgrade_"],
+        fetch: || older::build_package(older::LAST_RELEASE).map(drop),
+    },
 ];
 
 /// The program `boringtun-cli`.
