@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_packaging::binaries::{Binaries, cargo, target_directory, workspace};
-use overlay_packaging::image::older_program_names;
+use overlay_packaging::image::program_names;
 use overlay_packaging::platform::Architecture;
 use overlay_packaging::process::run;
 use std::fs::{self, File};
@@ -17,20 +17,19 @@ use crate::cache;
 /// The variable in which `cargo lab test` lists the releases that it has built. Its tests get no others, even from the cache.
 pub const PROVIDED: &str = "OVERLAY_OLDER_RELEASES";
 
-/// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
-const RELEASES: [(&str, &str); 5] =
-    [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"), ("0.3.0", "31fcc442"), ("0.4.0", "9ffc583d"), ("0.5.0", "cdc7ad1a")];
+/// The commit of each release that hosts can be upgraded from. Every `revision` below is one of these numbers, or anything that Git knows.
+const RELEASES: [(&str, &str); 1] = [("0.6.0", "0a85bc97")];
 /// The number of the last release.
 pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].0;
 
 const HOST_PACKAGES: [&str; 6] = ["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"];
+const PROXY: [&str; 2] = ["-p", "overlay-proxy"];
 /// The further targets for a package. The other crates stay selected, so that their dependencies are not compiled again.
-const PACKING: [&str; 6] = ["-p", "overlay-proxy", "-p", "overlay-lab", "--bin", "overlay-lab"];
+const PACKING: [&str; 4] = ["-p", "overlay-lab", "--bin", "overlay-lab"];
 
-/// Builds `overlayd`, `overlayctl`, the plugins and any proxy of a revision, unless that was done before.
+/// Builds `overlayd`, `overlayctl`, the plugins and the proxy of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {
-    let proxy: &[&str] = if file(revision, "proxy/Cargo.toml").is_ok() { &["-p", "overlay-proxy"] } else { &[] };
-    build_programs(revision, &[&HOST_PACKAGES[..], proxy].concat())
+    build_programs(revision, &[&HOST_PACKAGES[..], &PROXY].concat())
 }
 
 /// The same without the proxy, and optimised for comparisons of speed. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
@@ -46,15 +45,14 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
         return Ok(Binaries::at(directory.into()));
     }
-    let proxy = file(revision, "proxy/Cargo.toml").is_ok().then_some("overlay-proxy");
-    let programs = older_program_names().chain(proxy).flat_map(|program| ["--bin", program]);
+    let programs = program_names().into_iter().flat_map(|program| ["--bin", program]);
     build_programs(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>())
 }
 
-/// The Debian package of a revision from 0.3.0 on. Its own lab packs it, from the programs of [`build`]. The tarball lies beside it.
+/// The Debian package of a revision. Its own lab packs it, from the programs of [`build`]. The tarball lies beside it.
 pub fn build_package(revision: &str) -> Result<PathBuf> {
     let programs = build(revision)?;
-    let targets = [&HOST_PACKAGES[..], &PACKING].concat();
+    let targets = [&HOST_PACKAGES[..], &PROXY, &PACKING].concat();
     let packages = build_once(revision, &targets, |built, entry| {
         // The tarball has the lab beside the programs.
         copy_programs(Path::new(&programs.path("")), built)?;
@@ -193,21 +191,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_release_in_the_change_log_has_a_commit() {
-        let log = fs::read_to_string(workspace().join("CHANGELOG.md")).unwrap();
-        let headings = log.lines().rev().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
-        let older: Vec<&str> =
-            headings.filter(|number| !["[Unreleased]", env!("CARGO_PKG_VERSION")].contains(number)).collect();
-        assert_eq!(older, RELEASES.map(|(number, _)| number));
-        assert_eq!((for_git("0.2.0"), for_git("main~1")), ("3690faeb", "main~1"));
+    fn release_number_stands_for_its_commit() {
+        assert_eq!((for_git("0.6.0"), for_git("main~1")), ("0a85bc97", "main~1"));
+        assert_ne!(LAST_RELEASE, env!("CARGO_PKG_VERSION"));
     }
 
     #[test]
     fn test_gets_only_the_releases_that_its_run_has_built() {
-        assert!(check_provided("0.4.0", None).is_ok());
-        assert!(check_provided("0.4.0", Some("0.3.0 0.4.0")).is_ok());
-        assert!(check_provided("0.4.0", Some("0.3.0")).is_err());
-        assert!(check_provided("0.4.0", Some("")).is_err());
+        assert!(check_provided("0.6.0", None).is_ok());
+        assert!(check_provided("0.6.0", Some("0.6.0 0.6.1")).is_ok());
+        assert!(check_provided("0.6.0", Some("0.6.1")).is_err());
+        assert!(check_provided("0.6.0", Some("")).is_err());
     }
 
     #[test]

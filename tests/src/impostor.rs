@@ -4,18 +4,23 @@
 use anyhow::{Context as _, Result, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use blake2::{Blake2s256, Digest as _};
 use getrandom::SysRng;
 use overlay_config::secret::read_key;
-use overlay_netns_harness::{Lab, netns};
-use overlay_routing::gossip::{Gossip, GossipConfig, MembershipConfig, OwnHost, cluster_id};
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::{Lab, netns, wait_for};
+use overlay_routing::definitions::DefinitionEntry;
+use overlay_routing::gossip::{DeliveryOutcome, Gossip, GossipConfig, MembershipConfig, OwnHost, cluster_id};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
+use overlay_routing::policy::stored;
+use overlay_wire::definition::message::OfferAck;
+use overlay_wire::definition::{DefinitionVersion, VersionAuthor, VersionSignature};
 use overlay_wire::gossip::codec::Reader;
-use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use overlay_wire::membership::{PolicyShard, SignedCertificate};
+use overlay_wire::gossip::{Record, RecordKind};
+use overlay_wire::membership::SignedCertificate;
 use overlay_wire::{Encapsulation, HostId, Mtu};
 use rand_core::{Rng as _, UnwrapErr};
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// A host's saved membership as JSON; `None` before it is written.
@@ -41,13 +46,13 @@ pub struct Impostor {
     /// The state machine.
     pub gossip: Gossip,
     identity: IdentityKey,
+    cluster: [u8; 32],
     socket: UdpSocket,
 }
 
 impl Impostor {
-    /// Takes the place of a host whose daemon does not run. `forged` are records of its own that it claims to have
-    /// published before.
-    pub fn of(lab: &Lab, host: &str, forged: &[PolicyShard]) -> Result<Impostor> {
+    /// Takes the place of a host whose daemon does not run.
+    pub fn of(lab: &Lab, host: &str) -> Result<Impostor> {
         let kept = kept_membership(lab, host).ok_or_else(|| anyhow!("{host} keeps no membership"))?;
         let directory = lab.host(host)?.path("/var/lib/overlay");
         let identity = IdentityKey::from_bytes(&*read_key(&directory.join("identity.key"))?);
@@ -88,22 +93,15 @@ impl Impostor {
             foreign: Vec::new(),
         };
         let mut gossip = Gossip::new(config, seed, now, epoch)?;
-        let mut remembered = kept_records(&kept);
-        for (shard, piece) in (0..).zip(forged) {
-            let key = RecordKey { owner: identity.host_id(), kind: RecordKind::POLICY, shard };
-            let mut record = Record { key, version: epoch, body: piece.encode(), signature: [0; 64] };
-            record.signature = identity.sign(&record.signed_bytes(&cluster));
-            remembered.push(record);
-        }
         let membership = MembershipConfig {
             unix_now: unix.as_secs(),
             trusted,
             certificate: Some(certificate),
-            remembered,
+            remembered: kept_records(&kept),
             ..MembershipConfig::default()
         };
         gossip.set_membership(membership, now)?;
-        Ok(Impostor { gossip, identity, socket })
+        Ok(Impostor { gossip, identity, cluster, socket })
     }
 
     /// The host it speaks for.
@@ -134,6 +132,45 @@ impl Impostor {
         Ok(self.gossip.set_membership(membership, Instant::now())?)
     }
 
+    /// Signs a policy's document with the host's key, in the name of `signer`. Returns the answers, once this many members give one.
+    pub fn offer_policy(
+        &mut self,
+        signer: HostId,
+        revision: u64,
+        document: &str,
+        members: usize,
+    ) -> Result<Vec<OfferAck>> {
+        let at_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
+        let version = DefinitionVersion {
+            key: stored::key(),
+            rank: revision,
+            content: stored::content(document),
+            history: Vec::new(),
+            imported_rank: revision,
+            is_dismissed: false,
+            at_ms,
+            author: VersionAuthor { host: signer, name: self.gossip.own_host().name.clone() },
+        };
+        let mut bytes = [[0; 32]; 2];
+        bytes.as_flattened_mut().copy_from_slice(&self.identity.sign(&version.signed_bytes(&self.cluster, at_ms)));
+        let entry = Arc::new(DefinitionEntry::new(version, Some(VersionSignature { signer, at_ms, bytes })));
+
+        self.gossip.set_wall_clock(at_ms, Instant::now());
+        self.gossip.commit_definitions(vec![Arc::clone(&entry)], Instant::now());
+        let (answers, _) = wait_for("the members to answer the offer", MAX_WAIT, || {
+            self.turn();
+            let answer = |outcome| if let DeliveryOutcome::Confirmed(answer) = outcome { Some(answer) } else { None };
+            let answers: Vec<OfferAck> = self.gossip.deliveries()?.into_values().filter_map(answer).collect();
+            if answers.len() < members {
+                // Some were not reachable yet.
+                self.gossip.commit_definitions(vec![Arc::clone(&entry)], Instant::now());
+                return None;
+            }
+            Some(answers)
+        })?;
+        Ok(answers)
+    }
+
     /// Sends pending datagrams, and receives for a moment.
     pub fn turn(&mut self) {
         let now = Instant::now();
@@ -155,10 +192,4 @@ impl Impostor {
             let _ = self.socket.send_to(&transmit.bytes, transmit.to);
         }
     }
-}
-
-/// A policy text in the pieces of its records.
-pub fn policy_pieces(revision: u64, text: &str) -> Result<Vec<PolicyShard>> {
-    let hash = Blake2s256::new().chain_update(b"overlay policy v1\0").chain_update(text.as_bytes()).finalize().into();
-    Ok(PolicyShard::cut(revision, hash, text.as_bytes())?)
 }

@@ -42,7 +42,7 @@ pub use disk::Disk;
 pub use foreign::{FOREIGN_V4, FOREIGN_V6, Foreign, make_key};
 pub use forge::{ipv4, udp};
 pub use handshakes::Initiations;
-pub use impostor::{Impostor, kept_membership, kept_records, policy_pieces};
+pub use impostor::{Impostor, kept_membership, kept_records};
 pub use lan::Lan;
 pub use outer::{ECN_COMBINED, Outer, wireguard_kind};
 pub use overlay::Overlay;

@@ -20,7 +20,7 @@ mod spec;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_packaging::binaries::{Binaries, workspace};
-use overlay_packaging::image::{OVERLAYD_IMAGE, older_image, overlayd_image};
+use overlay_packaging::image::{OVERLAYD_IMAGE, overlayd_image};
 use overlay_packaging::process::feed;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -156,9 +156,7 @@ impl Kubernetes {
     /// Like [`Kubernetes::load_image`], with the programs of an older release and another name.
     pub fn load_older_image(&self, programs: &Binaries, name: &str) -> Result<()> {
         let archive = image_archive(programs)?;
-        let has_proxy = Path::new(&programs.path("overlay-proxy")).exists();
-        let write_image = if has_proxy { overlayd_image } else { older_image };
-        write_image(programs, name, &archive)?;
+        overlayd_image(programs, name, &archive)?;
         self.on_all_nodes(|node| node.import(&archive))
     }
 

@@ -67,12 +67,6 @@ impl Engine {
         self.run(&format!("import {} box", image.display())).map(drop)
     }
 
-    /// The path of a running container's network namespace.
-    pub(super) fn namespace_of(&self, container: &str) -> Result<String> {
-        let pid = self.run(&format!("inspect -f {{{{.State.Pid}}}} {container}"))?;
-        Ok(self.host.path(&format!("/proc/{pid}/ns/net")).display().to_string())
-    }
-
     fn output(&self, words: &str) -> Result<Output> {
         let words: Vec<&str> = ["docker"].into_iter().chain(words.split_whitespace()).collect();
         self.host.output(&words)

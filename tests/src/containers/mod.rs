@@ -12,7 +12,6 @@ mod hostile;
 mod kills;
 mod limits;
 mod neighbours;
-mod older;
 mod packets;
 mod pod;
 mod shares;
@@ -50,7 +49,6 @@ pub const ROWS: &[Row] = &[
     Row { name: "slow", about: "a stream keeps its rate beside packets to a slow or lost host", run: slow::run },
     Row { name: "shares", about: "a flood of one container takes no more than its share", run: shares::run },
     Row { name: "dns", about: "names are answered fast, beside floods of garbage too", run: dns::run },
-    Row { name: "older", about: "names and attachments cost no more than in 0.3.0", run: older::run },
 ];
 
 /// The timeout for steps that are not measured.

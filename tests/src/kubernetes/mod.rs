@@ -55,7 +55,7 @@ pub const ROWS: &[Row] = &[
     },
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
-    Row { name: "adoption", about: "the chart adopts a cluster of 0.2.0 under load", run: upgrade::run_adoption },
+    Row { name: "adoption", about: "the chart adopts a cluster of the last release", run: upgrade::run_adoption },
     Row { name: "add-ons", about: "all works and rolls out beside the usual add-ons", run: add_ons::run_together },
     Row {
         name: "control-planes",

@@ -1,13 +1,13 @@
 //! A cluster is upgraded under load by applying the new manifest, and a machine outside it is upgraded in place.
 //!
-//! The cluster begins with a release that cannot hand over. The first run builds the programs of both older releases, which takes a quarter of an hour.
+//! Both begin with the last release. The first run builds its programs.
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{KUBEADM, Kubernetes, NAMESPACE, OUTSIDE_HOST, Spec};
-use overlay_netns_harness::older;
+use overlay_netns_harness::older::{self, LAST_RELEASE};
 use overlay_packaging::image::OVERLAYD_IMAGE;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::fixture::{Fixture, wait_for_ways, ways};
 use super::load::{Connections, Outcome, under_load_of};
@@ -15,19 +15,15 @@ use super::objects::{POD_PORT, SERVICE_PORT};
 use super::restarts::{adopt, restarted_pods, wait_rolled_out, ways_to_all_nodes};
 use super::rollout::figures;
 use super::site::{THREE_NODES, join_outside, status};
-use crate::figures::{Bound, Figure, Run};
+use crate::figures::{Figure, Run};
 use crate::lab_name;
 
-/// The release that the cluster begins with.
-const OLDER_CLUSTER: &str = "0.2.0";
-/// The release that the machine outside begins with. It reaches pods only.
-const OLDER_MACHINE: &str = "0.1.0";
 const OLDER_IMAGE: &str = "localhost/overlayd:older";
 /// How long the clients ask before an upgrade begins.
 const LEAD_IN: Duration = Duration::from_secs(3);
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
-    let of_machine = older::build(OLDER_MACHINE)?;
+    let of_machine = older::build(LAST_RELEASE)?;
     let fixture = older_cluster(run, THREE_NODES, |manifest| manifest)?;
     let (cluster, lab) = (&fixture.cluster, fixture.cluster.lab());
 
@@ -56,30 +52,18 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         })?;
         Ok(())
     })?;
-    let mut of_new = figures("cluster upgraded, new connections", &new);
-    // The older daemon saves its connections a moment before it stops, and each client may lose the one that it opens then.
-    of_new
-        .iter_mut()
-        .filter(|it| it.bound == Bound::AtMost(0.0))
-        .for_each(|it| it.bound = Bound::AtMost(all.len() as f64));
+    let of_new = figures("cluster upgraded, new connections", &new);
     ensure_image(cluster, OVERLAYD_IMAGE)?;
     wait_for_ways(&fixture.node_port_ways("n1")?)?;
 
-    let mut seconds = 0.0;
-    // The older release removes its device when it stops, so the machine can open no connection until the new one runs.
     let in_place = under_load_of(&to_pod, &[Connections::Kept], || {
         std::thread::sleep(LEAD_IN);
-        lab.stop_daemon(OUTSIDE_HOST)?;
         lab.install(OUTSIDE_HOST, run.binaries.clone())?;
-        let start = Instant::now();
-        lab.start_daemon(OUTSIDE_HOST)?;
-        wait_for_ways(&from_outside(&fixture.service("one")?, SERVICE_PORT))?;
-        seconds = start.elapsed().as_secs_f64();
-        Ok(())
+        lab.take_over(OUTSIDE_HOST).map(drop)
     })?;
+    wait_for_ways(&from_outside(&fixture.service("one")?, SERVICE_PORT))?;
     ensure!(members()? == before, "a host has become another member");
-    let served = Figure::new("machine upgraded: until it reaches Services", seconds, "s", Bound::AtMost(30.0));
-    let rest = vec![served, restarted_pods(cluster)?];
+    let rest = vec![restarted_pods(cluster)?];
     Ok([figures("cluster upgraded, kept connections", &kept), of_new, figures("machine upgraded", &in_place), rest]
         .concat())
 }
@@ -107,14 +91,14 @@ pub(super) fn run_adoption(run: &Run) -> Result<Vec<Figure>> {
     Ok([figures("kept connections", &kept), vec![restarted_pods(cluster)?]].concat())
 }
 
-/// A cluster that runs the older release from its manifest, and has our image too.
+/// A cluster that runs the last release from its manifest, and has our image too.
 fn older_cluster(run: &Run, spec: Spec, edit: impl FnOnce(String) -> String) -> Result<Fixture> {
-    let programs = older::build_image_programs(OLDER_CLUSTER)?;
+    let programs = older::build_image_programs(LAST_RELEASE)?;
     let cluster = Kubernetes::create(&lab_name("kupgrade"), spec, run.binaries.clone())?;
     cluster.load_older_image(&programs, OLDER_IMAGE)?;
     cluster.load_image()?;
-    let manifest = older::file(OLDER_CLUSTER, "dist/kubernetes/overlayd.yaml")?;
-    cluster.apply(&edit(manifest.replace("localhost/overlayd:0.1.0", OLDER_IMAGE)))?;
+    let manifest = older::file(LAST_RELEASE, "dist/kubernetes/overlayd.yaml")?;
+    cluster.apply(&edit(manifest.replace(&format!("localhost/overlayd:{LAST_RELEASE}"), OLDER_IMAGE)))?;
     Fixture::new(cluster)
 }
 

@@ -5,7 +5,6 @@ mod cluster;
 mod errors;
 mod latency;
 mod memory;
-mod older;
 mod speed;
 
 use crate::figures::Row;
@@ -18,5 +17,4 @@ pub const ROWS: &[Row] = &[
     Row { name: "memory", about: "100 clients of 100 services need little memory", run: memory::run },
     Row { name: "errors", about: "clients see little of an instance that answers 503", run: errors::run },
     Row { name: "speed", about: "a service without the switch is as fast as without a mesh", run: speed::run },
-    Row { name: "older", about: "an older host refuses what it cannot check, and status names it", run: older::run },
 ];

@@ -22,9 +22,4 @@ pub const ROWS: &[Row] = &[
     Row { name: "punching", about: "routers without an input filter get a direct path", run: moves::punching },
     Row { name: "near", about: "connections stay at the client's site without zones", run: speed::near },
     Row { name: "speed", about: "a relay carries half of a direct stream, and more than Nebula's", run: speed::run },
-    Row {
-        name: "older",
-        about: "pairs with a host of 0.2.0 behave as before, and it is named",
-        run: situations::older,
-    },
 ];

@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::Nat::{Carrier, Cloud, KeepsPort, OnlyHttps, OnlyProxy, Symmetric, Unfiltered};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Lab, Nat, ip_batch, netns, nft, older, wait_for};
+use overlay_netns_harness::{Lab, Nat, ip_batch, netns, nft};
 use std::time::{Duration, Instant};
 
 use super::sites::Way::{Direct, Private, Relayed};
@@ -173,26 +173,4 @@ pub(super) fn cut_one_way(lab: &Lab) -> Result<()> {
 pub(super) fn kill_relay(sites: &Sites) -> Result<String> {
     let relay = sites.relay("h2", "h3").context("h2 uses no relay")?;
     sites.lab().kill_daemon(&relay).map(|_| relay)
-}
-
-/// h3 runs release 0.2.0 behind a symmetric NAT, and joins through a member.
-pub(super) fn older(run: &Run) -> Result<Vec<Figure>> {
-    let (old, hosts) = (older::build("0.2.0")?, Sites::behind(&[None, Some(KeepsPort), Some(Symmetric)]));
-    let sites = Sites::standby("rold", run.binaries.clone(), &hosts, |lab| lab.install("h3", old))?;
-    let sites = issuer_behind_nat(sites)?;
-    let is_named = || {
-        let problems = sites.cluster.peer("h2", "h3")?.problems;
-        problems.iter().any(|it| it.code == "NO_DIRECT_PATH" && it.next.contains("upgrade h3")).then_some(())
-    };
-    let (_, named_after) = wait_for("h2 to name the host to upgrade", MAX_WAIT, is_named)?;
-    ensure!(sites.cluster.passes("h3c1", "h1c1") && !sites.cluster.reaches("h3c1", "h2c1"), "h3 is not as before");
-    let lab = sites.lab();
-    lab.stop_daemon("h3")?;
-    lab.install("h3", run.binaries.clone())?;
-    lab.start_daemon("h3")?;
-    let limit = Bound::AtMost(WITHIN.as_secs_f64());
-    Ok(vec![
-        Figure::time("until status names the host to upgrade", named_after.as_secs_f64(), "s", limit),
-        Figure::time("after its upgrade, until containers talk", sites.await_traffic()?.as_secs_f64(), "s", limit),
-    ])
 }

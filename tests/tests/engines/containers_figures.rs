@@ -6,7 +6,7 @@ overlay_tests::figure_tests! {
     // How soon dockerd starts without our daemon is among the faults of `docker`, which have one running.
     // The rows of limits have only rates; `limits` checks their behaviour.
     // The cost on a full host is only a ratio; the plumbing's own tests check how much an attachment changes.
-    ROWS, besides ["dockerd", "full", "limits", "packets", "older"];
+    ROWS, besides ["dockerd", "full", "limits", "packets"];
     containers_attached_at_once_get_their_own_addresses => "add",
     plugins_answer_in_time_without_the_daemon => "absent",
     kills_of_plugin_and_daemon_leave_nothing => "kills",

@@ -3,10 +3,13 @@
 use anyhow::{Context as _, Result};
 use overlay_control::api::call;
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, HostSpec, Pings, older, run_in, wait_for};
-use overlay_tests::{Overlay, can_use, lab_name, with_clock_from};
+use overlay_netns_harness::{Binaries, HostSpec, Pings, run_in, wait_for};
+use overlay_tests::{Capture, Overlay, can_use, lab_name, with_clock_from};
 use overlay_wire::Encapsulation;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 const CLOCK_PATH: &str = "/run/overlay/clock";
@@ -31,6 +34,16 @@ fn await_encapsulation(overlay: &Overlay, from: &str, to: &str, wanted: Encapsul
     Ok(())
 }
 
+/// The key of an Ethernet frame with GRE.
+fn gre_key(frame: &[u8]) -> Option<[u8; 4]> {
+    let gre = match (frame.get(12..14)?, frame.get(23)?, frame[20]) {
+        ([0x08, 0x00], 47, _) => frame.get(34..)?,
+        ([0x86, 0xdd], _, 47) => frame.get(54..)?,
+        _ => return None,
+    };
+    gre.get(4..8)?.try_into().ok()
+}
+
 fn await_gre(overlay: &Overlay) -> Result<()> {
     for other in ["h2", "h3"] {
         await_encapsulation(overlay, "h1", other, Encapsulation::Gre)?;
@@ -41,11 +54,10 @@ fn await_gre(overlay: &Overlay) -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn daily_replacement_loses_no_packet_to_a_new_or_an_older_host() -> Result<()> {
+fn daily_replacement_loses_no_packet() -> Result<()> {
     if !can_use("boxkey", &[("command -v faketime", "faketime")]) {
         return Ok(());
     }
-    let older = older::build("0.5.0")?;
     let overlay =
         Overlay::start(&lab_name("boxkey"), Binaries::for_tests()?, &HostSpec::numbered(3), 1, "gre", |_| {})?;
     let lab = &overlay.lab;
@@ -55,9 +67,6 @@ fn daily_replacement_loses_no_packet_to_a_new_or_an_older_host() -> Result<()> {
         run_in(host.view(), &["tc", "qdisc", "replace", "dev", "eth0", "clsact"])?;
     }
 
-    lab.stop_daemon("h3")?;
-    lab.install("h3", older)?;
-    lab.start_daemon("h3")?;
     lab.stop_daemon("h1")?;
     set_clock(&overlay, "+0")?;
     lab.start_daemon_under("h1", &with_clock_from(CLOCK_PATH))?;
@@ -74,10 +83,21 @@ fn daily_replacement_loses_no_packet_to_a_new_or_an_older_host() -> Result<()> {
     let restarts = counts("member-keys");
     let downs = counts("member-down");
 
-    // The older host takes the new key for a restart, and gets WireGuard until the former key is wiped.
+    // GRE keys derive from the box keys, so a new one on the wire shows the replacement.
+    let keys = Arc::new(Mutex::new(BTreeSet::new()));
+    let seen = Arc::clone(&keys);
+    let note_key = move |frame: &[u8]| gre_key(frame).is_some_and(|key| seen.lock().insert(key));
+    let capture = Capture::start_on(lab.host("h2")?.view().namespace(), "eth0", note_key)?;
+    streams[0].wait_for_more(50)?;
+    let before = keys.lock().len();
     set_clock(&overlay, "+25h")?;
-    await_encapsulation(&overlay, "h1", "h3", Encapsulation::Wireguard)?;
-    assert_eq!(overlay.peer("h1", "h2")?.encapsulation, Encapsulation::Gre);
+    wait_for("a new GRE key", MAX_WAIT, || (keys.lock().len() > before).then_some(()))?;
+    drop(capture);
+
+    // The pings outlast the former key.
+    for _ in 0..=OVERLAP.as_secs() {
+        streams[0].wait_for_more(50)?;
+    }
     await_gre(&overlay)?;
 
     for mut pings in streams {
@@ -86,7 +106,7 @@ fn daily_replacement_loses_no_packet_to_a_new_or_an_older_host() -> Result<()> {
         let drops = ["h1", "h2", "h3"].map(|host| overlay.status(host).map(|status| status.drops).context(host));
         assert!(lost.is_empty(), "{lost:?} were lost: {drops:?}");
     }
-    assert_eq!(counts("member-keys"), [restarts[0], restarts[1], restarts[2] + 1]);
+    assert_eq!(counts("member-keys"), restarts);
     assert_eq!(counts("member-down"), downs);
     Ok(())
 }

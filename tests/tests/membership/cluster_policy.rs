@@ -4,11 +4,8 @@ use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, netns, wait_for};
 use overlay_tests::refusal::{Denial, POLICY_DROPS};
-use overlay_tests::{
-    Certified, Conversation, Echo, Impostor, can_make_namespaces, is_published, kept_membership, kept_records,
-    lab_name, policy_pieces,
-};
-use overlay_wire::gossip::RecordKind;
+use overlay_tests::{Certified, Conversation, Echo, Impostor, can_make_namespaces, is_published, lab_name};
+use overlay_wire::definition::message::OfferAck;
 use overlay_wire::membership::{PolicyDocument, RevisionOrigin};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
@@ -178,7 +175,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     assert!(diff.contains("- reject tcp/7100") && diff.contains("+ deny any from any to any"), "{diff}");
     lab.lab.ctl_ok("h3", &["policy", "apply", "--local", "--reset"]).unwrap();
 
-    // The largest that older hosts take: 30 records, and a kernel table of as many rules.
+    // A large policy, and a kernel table of as many rules.
     let many: String = (0..560)
         .map(|number| format!("deny tcp/{} from 10.42.0.0/16 to any name r{number}\n", 20_000 + number))
         .collect();
@@ -332,24 +329,15 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         let (code, _) = lab.refused("h2", &words).unwrap();
         assert!(code == 6 || (code == 5 && words == ["policy", "confirm"]), "{words:?}: {code}");
     }
-    // With the key of h2, past its daemon: a signed policy of a higher revision, whole and well-formed.
+    // With the key of h2, past its daemon: a well-formed policy of a higher revision, in the name of h1.
     let document =
         PolicyDocument { made: RevisionOrigin::Applied, rules: Some("default deny\n".to_owned()), trial: None };
-    let pieces = policy_pieces(50, &document.emit().unwrap()).unwrap();
+    let document = document.emit().unwrap();
+    let issuer = lab.status("h1").unwrap().host.id;
     lab.lab.kill_daemon("h2").unwrap();
-    let mut impostor = Impostor::of(&lab.lab, "h2", &pieces).unwrap();
-    let forger = impostor.host();
-    // It has arrived when the others keep it.
-    let kept = |host: &str| {
-        let records = kept_membership(&lab.lab, host).map(|kept| kept_records(&kept)).unwrap_or_default();
-        records.iter().any(|record| (record.key.owner, record.key.kind) == (forger, RecordKind::POLICY))
-    };
+    let mut impostor = Impostor::of(&lab.lab, "h2").unwrap();
+    assert_eq!(impostor.offer_policy(issuer, 50, &document, 2).unwrap(), [OfferAck::Refused; 2]);
     for host in ["h1", "h3"] {
-        wait_for(&format!("the forged record on {host}"), MAX_WAIT, || {
-            impostor.turn();
-            kept(host).then_some(())
-        })
-        .unwrap();
         assert_eq!(status(&lab, host)["revision"], 1, "{host}");
         assert_eq!(in_force(&lab, host), 1);
     }
@@ -358,7 +346,8 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
     drop(impostor);
     // The control: the same, with a key that has the permission.
     lab.lab.kill_daemon("h1").unwrap();
-    let mut writer = Impostor::of(&lab.lab, "h1", &policy_pieces(50, &document.emit().unwrap()).unwrap()).unwrap();
+    let mut writer = Impostor::of(&lab.lab, "h1").unwrap();
+    assert_eq!(writer.offer_policy(issuer, 50, &document, 1).unwrap(), [OfferAck::Saved]);
     wait_for("revision 50 on h3", MAX_WAIT, || {
         writer.turn();
         (in_force(&lab, "h3") == 50).then_some(())
@@ -377,7 +366,8 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
     // As a later release might: a word that this one does not know.
     let newer = "overlay policy 1\nmade apply\nrules 40\n\nquarantine tcp/7500 from any to any # x\n";
     lab.lab.kill_daemon("h1").unwrap();
-    let mut writer = Impostor::of(&lab.lab, "h1", &policy_pieces(2, newer).unwrap()).unwrap();
+    let mut writer = Impostor::of(&lab.lab, "h1").unwrap();
+    writer.offer_policy(writer.host(), 2, newer, 2).unwrap();
     for (host, other) in [("h2", "h3"), ("h3", "h2")] {
         let named = || {
             writer.turn();
@@ -608,29 +598,4 @@ fn deny_that_a_healed_partition_overwrites_is_named() {
     wait_for_agreement_and_loss(&lab, 3);
     let history = &status(&lab, "h1")["history"];
     assert!(history[1]["made"].as_str().unwrap().contains("overwritten"), "{history}");
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_holds_domains_and_projects_back_and_returns_no_more_open() -> anyhow::Result<()> {
-    let Some(lab) = cluster("cpold", 2) else { return Ok(()) };
-    let older = overlay_netns_harness::older::build("0.4.0")?;
-    let from = lab.address("h2c1")?.to_string();
-    let verdict =
-        |port: &str| lab.lab.ctl("h2", &["policy", "test", &from, "198.51.100.1", port]).unwrap().status.code();
-    assert_eq!(verdict("tcp/443"), Some(0));
-
-    lab.lab.stop_daemon("h2")?;
-    let rules = "allow tcp/443 from any to domain:a.example\ndeny tcp/25 from project:shop to any\n\
-                 deny tcp/443 from any to any\ndeny tcp/80 from any to domain:b.example";
-    let revision = applied(&lab, "h1", rules, &[]);
-    lab.lab.install("h2", older)?;
-    lab.lab.start_daemon("h2")?;
-    lab.wait_in_force(&["h2"], revision)?;
-    assert_eq!(["tcp/443", "tcp/25", "tcp/80", "tcp/22"].map(verdict), [20, 20, 20, 0].map(Some));
-
-    let refusal = apply(&lab, "h1", "allow tcp/443 from project:shop to any", &[]);
-    let said = String::from_utf8([refusal.stdout, refusal.stderr].concat())?;
-    assert!(said.contains("h2 would need release 0.5.0"), "{said}");
-    Ok(())
 }

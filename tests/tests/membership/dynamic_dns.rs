@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, CONFIG_PATH, Lab, Nat, Topology, ip, older, wait_for};
+use overlay_netns_harness::{Binaries, CONFIG_PATH, Lab, Nat, Topology, ip, wait_for};
 use overlay_tests::reach::Sites;
 use overlay_tests::{Certified, can_make_namespaces, lab_name, udp_socket};
 use overlay_wire::gossip::{HostBody, RecordKind};
@@ -85,7 +85,7 @@ impl Homes {
         Ok(())
     }
 
-    /// Waits until a host has saved a HOST record of h1 with these addresses. Older releases read no others.
+    /// Waits until a host has saved a HOST record of h1 with these addresses.
     fn await_published(&self, host: &str, wanted: &str) -> Result<()> {
         let published = || {
             let records = self.cluster.kept_records(host).ok()?;
@@ -233,28 +233,4 @@ fn bad_answers_are_reported_and_the_last_addresses_outlast_a_restart() -> Result
     homes.await_status("h1", |status| !status.contains("ENDPOINT_UNRESOLVED"))?;
     assert!(!homes.cluster.invite("h1", &[])?.contains('@'));
     Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_member_gets_the_addresses_of_the_name() -> Result<()> {
-    let Some(homes) = Homes::start("ddold", 2)? else { return Ok(()) };
-    let lab = &homes.cluster.lab;
-    let _logs = lab.logs_on_failure();
-    lab.stop_daemon("h2")?;
-    lab.install("h2", older::build("0.3.0")?)?;
-    lab.start_daemon("h2")?;
-    lab.forward_port("h2", PORT)?;
-
-    homes.set_record("h1", "192.0.2.1");
-    homes.give_name("h1")?;
-    homes.cluster.init("h1")?;
-    homes.await_published("h1", "192.0.2.1 172.31.1.2")?;
-    let token = homes.cluster.invite("h1", &[])?;
-    lab.ctl_ok("h2", &["join", token.split_once('@').unwrap().0, "--name", "h2", "--timeout", "60s"])?;
-
-    homes.renumber("h1", "192.0.2.1", "192.0.2.71")?;
-    homes.set_record("h1", "192.0.2.71");
-    homes.await_published("h2", "192.0.2.71 172.31.1.2")?;
-    lab.wait_ready(LIMIT)
 }

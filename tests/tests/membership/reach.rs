@@ -11,7 +11,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 overlay_tests::figure_tests! {
-    ROWS, besides ["punching", "speed", "older"];
+    ROWS, besides ["punching", "speed"];
     containers_talk_behind_all_routers => "situations",
     broken_path_and_dead_relay_are_replaced => "failover",
     take_over_keeps_relayed_and_tcp_paths => "take-over",

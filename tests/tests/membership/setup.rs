@@ -1,7 +1,6 @@
 //! `overlayctl setup` on plain hosts. They share the files of this machine's engines, so those are left alone.
 
-use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, Proxy, older, run_in, wait_for};
+use overlay_netns_harness::{Binaries, Proxy, run_in};
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
 use serde_json::{Value, json};
 
@@ -140,34 +139,4 @@ fn promoted_host_carries_on_with_the_sites_of_the_first() {
     assert!(file.contains("third@a.test") && !file.contains("written"), "{file}");
     lab.ctl_ok("h1", &["proxy", "set", "edge", "--set", "acme.email=own@a.test"]).unwrap();
     assert_refused(&cluster, "h2", &domain("a.test", "fourth@a.test"), 5, "does not fit");
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn promotion_passes_on_what_0_4_set_up_and_its_hosts_are_listed() {
-    if !can_make_namespaces("earlier") {
-        return;
-    }
-    let cluster = Certified::cluster(&lab_name("earlier"), older::build("0.4.0").unwrap(), 3).unwrap();
-    let lab = &cluster.lab;
-    lab.expect_problems(&["PROXY_DOWN"]);
-    let _proxy = first_domain(&cluster);
-    lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
-
-    for host in ["h1", "h2"] {
-        lab.stop_daemon(host).unwrap();
-        lab.install(host, Binaries::for_tests().unwrap()).unwrap();
-        lab.start_daemon(host).unwrap();
-    }
-    lab.wait_ready(MAX_WAIT).unwrap();
-    let (list, _) = wait_for("a complete list", MAX_WAIT, || lab.ctl_ok("h2", &["container", "list"]).ok()).unwrap();
-    assert!(list.contains(&cluster.address("h3c1").unwrap().to_string()), "{list}");
-
-    let corrected = domain("a.test", "second@a.test");
-    assert_refused(&cluster, "h2", &corrected, 5, "does not fit");
-    lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
-    setup(&cluster, "h2", &corrected);
-
-    // The host that was not upgraded keeps the record without knowing its kind.
-    assert!(lab.ctl_ok("h3", &["export"]).unwrap().contains("second@a.test"));
 }

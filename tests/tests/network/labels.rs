@@ -288,7 +288,7 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
     assert!(sent.elapsed() >= Duration::from_secs(3), "after {:?}", sent.elapsed());
     assert!(known_one_passes(), "who is known is not held up");
     let (from, to) = (never.v4.to_string(), db.v4.to_string());
-    let explained = lab.ctl("h2", &["trace", &from, &to, "-p", "udp", "--dport", "5432"]).unwrap();
+    let explained = lab.ctl("h2", &["trace", &from, &to, "-p", "udp", "--port", "5432"]).unwrap();
     let explained = String::from_utf8_lossy(&explained.stdout).into_owned();
     assert!(explained.contains(&format!("the labels of {from}")), "{explained}");
     let (from, to) = (never.v4.into(), db.v4.into());
@@ -336,7 +336,7 @@ fn restarts_keep_labels_and_addresses_that_move_do_not() {
     let moved = lab.container("staysweb").unwrap();
     opens(&moved, &db);
     addresses.iter().for_each(|address| drop(lab.ctl_ok("h1", &["ipam", "release", address]).unwrap()));
-    let heir = attach(lab, "h1", "heir", &["--ip", &addresses[0], "--ip", &addresses[1]]);
+    let heir = attach(lab, "h1", "heir", &["--address", &addresses[0], "--address", &addresses[1]]);
     check_dropped_to(lab, HOSTS, &heir.view, &db, db.v4.into()).expect("an address inherits no labels");
     assert_eq!(connect(&heir.view, &db.view, db.v4.into(), PORT + 1), Fate::Open, "it is the rules that keep it out");
     detach(lab, "h1", &["heir"]);
@@ -434,7 +434,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     // Another member says that the victim is a web server.
     check_dropped(lab, &victim, &db).unwrap();
     lab.stop_daemon("h3").unwrap();
-    let mut impostor = Impostor::of(lab, "h3", &[]).unwrap();
+    let mut impostor = Impostor::of(lab, "h3").unwrap();
     let web = LabelSet::from([("role".into(), "web".into())]);
     let forged = [victim.v4.into(), victim.v6.into(), lab.host("h1").unwrap().overlay_v4().into()];
     let forged = forged.into_iter().map(|address: IpAddr| (address, web.clone())).collect();

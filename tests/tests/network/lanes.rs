@@ -1,4 +1,4 @@
-//! WireGuard in several sessions: order, replays, rekeying, take-overs, older hosts, relays and revocation.
+//! WireGuard in several sessions: order, replays, rekeying, take-overs, relays and revocation.
 
 mod ports;
 mod traffic;
@@ -7,7 +7,7 @@ use anyhow::Result;
 use overlay_netns_harness::Nat::Symmetric;
 use overlay_netns_harness::load::{Amount, Content};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, older, run_in, timing, wait_for};
+use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, run_in, timing, wait_for};
 use overlay_tests::reach::Sites;
 use overlay_tests::{Capture, Outer, Overlay, can_make_namespaces, lab_name, udp_socket};
 use std::sync::{Arc, Mutex};
@@ -201,29 +201,6 @@ fn take_overs_lose_nothing_and_sessions_return_also_after_a_crash() -> Result<()
     lab.start_daemon("h2")?;
     wait_for("a ping", MAX_WAIT, || overlay.reaches("h1c1", overlay.container("h2c1").v4.into()).then_some(()))?;
     let traffic = Traffic::start(&overlay, "h1c1", "h2c1")?;
-    await_sessions(&overlay)?;
-    assert_lossless(&overlay, traffic.stop()?.lost);
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_keeps_one_session_until_it_is_upgraded() -> Result<()> {
-    let older = older::build("0.3.0")?;
-    let Some(overlay) = start("lnold") else { return Ok(()) };
-    let lab = &overlay.lab;
-    let _logs = lab.logs_on_failure();
-    let traffic = Traffic::start(&overlay, "h1c1", "h2c1")?;
-    await_sessions(&overlay)?;
-
-    lab.install("h2", older)?;
-    lab.take_over("h2")?;
-    traffic.wait_for_more()?;
-    assert_eq!(overlay.peer("h1", "h2")?.lane_sessions, None);
-    assert_none_refused(&overlay);
-
-    lab.install("h2", Binaries::for_tests()?)?;
-    lab.take_over("h2")?;
     await_sessions(&overlay)?;
     assert_lossless(&overlay, traffic.stop()?.lost);
     Ok(())

@@ -28,7 +28,7 @@ const TAILSCALE: (&str, &str) = ("github.com/tailscale/wireguard-go", "v0.0.0-20
 /// The release of GotaTun's program.
 const GOTATUN: &str = "0.10.2";
 /// The release of ours that gains in speed are measured against.
-const BASELINE: &str = "0.5.0";
+const BASELINE: &str = "0.6.0";
 
 /// One way to join two containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Contender {
         match self {
             Contender::Veth => "plain veth",
             Contender::Ours(encapsulation) => encapsulation,
-            Contender::Baseline => "overlayd 0.5.0",
+            Contender::Baseline => "overlayd 0.6.0",
             Contender::WireguardGo => "wireguard-go",
             Contender::Tailscale => "tailscale",
             Contender::KernelWireguard => "kernel wireguard",

@@ -16,7 +16,7 @@ use crate::stages::compiler;
 use crate::suite::usage;
 
 /// The release against which the limit is set.
-const BASELINE: &str = "0.5.0";
+const BASELINE: &str = "0.6.0";
 const OWN_ROW: &str = "own";
 const BOTH_LIMIT: Bound = Bound::AtMost(1.0);
 /// Variables that would make the build differ from a newcomer's. Some are set by this tree's own configuration.

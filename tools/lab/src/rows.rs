@@ -23,12 +23,12 @@ pub(crate) struct Set {
 pub(crate) const RESTART: Set = Set { name: "restart", rows: &["kills", "wireguard", "ipip", "pause", "successor"] };
 
 pub(crate) const REACH: Set =
-    Set { name: "reach", rows: &["situations", "failover", "take-over", "punching", "near", "speed", "older"] };
+    Set { name: "reach", rows: &["situations", "failover", "take-over", "punching", "near", "speed"] };
 
 pub(crate) const SITES: Set =
     Set { name: "sites", rows: &["changes", "thousands", "acme", "h2spec", "autobahn", "cache"] };
 
-pub(crate) const MESH: Set = Set { name: "mesh", rows: &["latency", "memory", "errors", "speed", "older"] };
+pub(crate) const MESH: Set = Set { name: "mesh", rows: &["latency", "memory", "errors", "speed"] };
 
 pub(crate) const TRANSPORT: Set =
     Set { name: "transport", rows: &["upload", "grpc", "keep-alive", "crowds", "buffers"] };
@@ -69,7 +69,6 @@ pub(crate) const CONTAINERS: Set = Set {
         "slow",
         "shares",
         "dns",
-        "older",
     ],
 };
 

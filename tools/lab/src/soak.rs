@@ -31,7 +31,7 @@ enum Name {
     Faults,
     /// Throughput with and without saving the flow table, in turns.
     Saving,
-    /// A cluster of an older release, upgraded host by host while it is used. Give `--from`.
+    /// A cluster of the last release, upgraded host by host while it is used.
     Upgrade,
     /// Packages on booted hosts: the release by the guides, static RPM, host names, and the examples for Ansible and cloud-init.
     Packages,
@@ -43,7 +43,7 @@ enum Name {
     LifeCycle,
     /// One part of README's cluster after another is broken, and `status` must name it: 200 steps with each of five seeds.
     Breaks,
-    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.5.0 unless with `--row own`.
+    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.6.0 unless with `--row own`.
     Build,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
@@ -110,8 +110,8 @@ pub(crate) struct Options {
     /// Where to write; default `docs/results/NAME.json`.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// The release that `upgrade` starts from, such as 0.2.0. A Git revision works too.
-    #[arg(long, default_value = "0.1.0")]
+    /// The release that `upgrade` starts from. A Git revision works too.
+    #[arg(long, default_value = overlay_netns_harness::older::LAST_RELEASE)]
     from: String,
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]

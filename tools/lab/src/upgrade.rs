@@ -39,7 +39,7 @@ const SETTINGS: [(&str, &[&str]); 10] = [
     ("h2", &["limit", "set", "c1", "--rate", "1gbit"]),
     ("h3", &["ipam", "reserve", "10.42.2.77"]),
     ("h3", &["peer", "set", "h1", "encapsulation=wireguard"]),
-    ("h1", &["invite", "--uses", "5", "--ttl", "24h"]),
+    ("h1", &["invite", "--uses", "5", "--expires", "24h"]),
     ("h1", &["token", "list"]),
 ];
 
@@ -77,17 +77,21 @@ pub(crate) fn run(from: &str) -> Result<Vec<Figure>> {
     let before: BTreeMap<&str, Vec<Value>> =
         HOSTS.iter().map(|host| Ok((*host, listings(&lab, host)?))).collect::<Result<_>>()?;
     for host in ORDER {
-        all.push(measured(format!("{host} upgraded: all containers reach each other again after"), "s", || {
-            lab.stop_daemon(host)?;
-            lab.install(host, new.clone())?;
-            let start = Instant::now();
-            lab.start_daemon(host)?;
-            all_reach(&lab)?;
-            let took = start.elapsed().as_secs_f64();
-            ensure!(took <= BACK, "{took:.1} s, {BACK} s is the limit");
-            Ok(took)
-        }));
-        all.push(measured(format!("{host} upgraded: pings lost at a take-over"), "", || take_over(&lab, host)));
+        lab.install(host, new.clone())?;
+        all.push(measured(format!("{host} upgraded: pings lost at the take-over"), "", || take_over(&lab, host)));
+        all.push(measured(
+            format!("{host} upgraded and restarted: all containers reach each other again after"),
+            "s",
+            || {
+                lab.stop_daemon(host)?;
+                let start = Instant::now();
+                lab.start_daemon(host)?;
+                all_reach(&lab)?;
+                let took = start.elapsed().as_secs_f64();
+                ensure!(took <= BACK, "{took:.1} s, {BACK} s is the limit");
+                Ok(took)
+            },
+        ));
         all.push(measured(format!("{host} upgraded: fields and entries of JSON that are missing"), "", || {
             let missing = missing(&before[host], &listings(&lab, host)?);
             ensure!(missing.is_empty(), "missing: {}", missing.join(", "));
@@ -109,7 +113,7 @@ pub(crate) fn run(from: &str) -> Result<Vec<Figure>> {
     Ok(all)
 }
 
-/// Has a new daemon take an upgraded host over, while the other hosts' containers ping its own.
+/// Has a new daemon take a host over, while the other hosts' containers ping its own.
 fn take_over(lab: &Lab, host: &str) -> Result<f64> {
     let to = lab.container(&format!("{host}c1"))?.v4.to_string();
     let start = |other| Pings::start(&lab.view(&format!("{other}c1"))?, "-i 0.002 -W 2", &to);
@@ -132,7 +136,6 @@ fn grant(lab: &Lab, holder: &str) -> Result<f64> {
                 (lab.ctl(host, &["route", "get", "192.168.7.9"]).ok()?.status.success() == is_routed).then_some(())
             })?;
         }
-        // The older release takes its new certificate only when it asks for one.
         lab.ctl_ok(holder, &["cert", "renew"])?;
         let is_granted = lab.ctl_ok(holder, &["cert", "show"])?.contains(prefix);
         ensure!(is_granted == is_routed, "the certificate of {holder} does not follow the {verb}");

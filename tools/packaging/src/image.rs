@@ -40,8 +40,6 @@ const PROGRAMS: [(&str, &str); 5] = [
     (STATIC_PLUGIN, "overlay-cni"),
     ("overlay-proxy", "overlay-proxy"),
 ];
-/// The programs in the images of releases that had no proxy.
-const OLDER_PROGRAMS: &[(&str, &str)] = PROGRAMS.split_at(4).0;
 /// The CNI plugin that needs no library on the node.
 const STATIC_PLUGIN: &str = "overlay-cni-static";
 /// The image's users. overlayd knows the mesh's proxy by its name here, and the chart by its number.
@@ -62,11 +60,6 @@ pub fn program_names() -> [&'static str; 5] {
     PROGRAMS.map(|(built, _)| built)
 }
 
-/// Like [`program_names`], for [`older_image`].
-pub fn older_program_names() -> impl Iterator<Item = &'static str> {
-    OLDER_PROGRAMS.iter().map(|(built, _)| *built)
-}
-
 /// Builds the programs of overlayd's image. `OVERLAY_BIN_DIR` names ready ones instead.
 ///
 /// # Errors
@@ -81,20 +74,8 @@ pub fn build_programs(profile: Profile) -> Result<Binaries> {
 /// # Errors
 /// When a program is missing, the plugin is not static, or the machine lacks a Debian package that the image copies from.
 pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
-    image_of(binaries, &PROGRAMS, name, archive)
-}
-
-/// Like [`overlayd_image`], from the programs of a release that had no proxy.
-///
-/// # Errors
-/// As for [`overlayd_image`].
-pub fn older_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
-    image_of(binaries, OLDER_PROGRAMS, name, archive)
-}
-
-fn image_of(binaries: &Binaries, wanted: &[(&str, &str)], name: &str, archive: &Path) -> Result<()> {
     check_name(name)?;
-    let programs = programs(binaries, wanted)?;
+    let programs = programs(binaries, &PROGRAMS)?;
     let directory = parent(archive)?;
     let lock = File::open(&directory)?;
     lock.lock()?;

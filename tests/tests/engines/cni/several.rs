@@ -221,35 +221,6 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn link_from_before_an_upgrade_keeps_its_port_and_service_and_gets_them_back() {
-    let Some(overlay) = overlay() else { return };
-    let _logs = overlay.lab.logs_on_failure();
-    let _networks = Networks::create(&overlay);
-    let container = Container { overlay: &overlay, view: overlay.lab.add_namespace("upgraded").unwrap() };
-    // The earlier release made the same link, but kept no record of its claims.
-    let forget = || std::fs::remove_dir_all(overlay.lab.host("h1").unwrap().path("/run/overlay-cni")).unwrap();
-    let service = json!({ "service": { "name": "several", "port": 80, "tags": "old", "check": { "ttl": "1m" } } });
-    container.call_with("ADD", "west", &[port(), ("overlay", service)]).ok();
-    for (other, leading) in [("cellar", "west"), ("north", "north")] {
-        forget();
-        container.call("ADD", other, &[]).ok();
-        container.assert_leads(leading, other);
-        container.call("DEL", other, &[]).ok();
-        container.assert_leads("west", other);
-    }
-    // A better link takes the port and the service, and then is refused another port.
-    forget();
-    let mappings = json!([{ "hostPort": 7321, "containerPort": 80 },
-        { "hostPort": 7324, "containerPort": 80, "hostIP": "192.0.2.77" }]);
-    container.call("ADD", "north", &[("runtimeConfig", json!({ "portMappings": mappings }))]).refused(100);
-    container.assert_leads("west", "after a refusal");
-    let instance = instances(&overlay, "h1", "several").remove(0).instance;
-    assert_eq!((instance.tags, instance.checks.len(), container.rules()), (vec!["old".to_owned()], 1, 0));
-    container.call("DEL", "west", &[]).ok();
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
 fn port_of_a_family_that_the_container_lacks_does_not_fail_check() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("four").unwrap();

@@ -86,7 +86,7 @@ fn status_names_what_is_stale_on_the_side_of_docker_and_its_advice_helps() -> Re
 
     sh(h2, "overlayctl plugin docker install --dns");
     cure(h2, "DOCKER_RESTART", "systemctl restart docker");
-    // Earlier releases also wrote a search list.
+    // A search list in Docker's settings is stale too.
     sh(h2, r#"sed -i 's/^ *"dns": /"dns-search": ["ctr.overlay.internal"], &/' /etc/docker/daemon.json*"#);
     cure(h2, "DOCKER_SEARCH", "overlayctl plugin docker install; systemctl restart docker");
 

@@ -23,7 +23,7 @@ const lines = [
   calls({ kind: 'host', name: 'h1', address: '10.42.1.1' }, 'shop/web', 'wiki/app'),
   calls('shop/web', 'shop/api', 'shop/cache'),
   calls(container('shop/web', '2'), 'shop/api'),
-  // An older host reports no project.
+  // This flow has no project.
   calls({ ...container('shop/web', '2'), project: undefined }, 'shop/cache'),
   calls('shop/api', 'shop/db', 'shop/cache', 'shop/queue', ...domains('api.payments', 'tax')),
   calls(container('shop/api', 'run-3f9a1c'), 'shop/db'),

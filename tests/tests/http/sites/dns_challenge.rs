@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{older, wait_slowly};
+use overlay_netns_harness::wait_slowly;
 use overlay_tests::sites::{Accounts, DnsAuthority, Edge, HOSTS, OUTSIDE};
 
 use super::{await_success, own_edge};
@@ -68,31 +68,6 @@ fn record_of_a_killed_proxy_is_removed_by_the_next() -> Result<()> {
 
     edge.lab().start_proxy("h1", &[])?;
     await_records(&authority, CHALLENGE, 0)
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_draws_a_warning_and_does_not_hold_the_order_up() -> Result<()> {
-    let Some(edge) = own_edge("sidold") else { return Ok(()) };
-    let lab = edge.lab();
-    lab.expect_problems(&["SITE_CERTIFICATE", "SITE_INVALID"]);
-    let authority = DnsAuthority::start(&edge)?;
-    authority.give_credentials(&edge, "h1")?;
-
-    edge.proxies[1].replace_or_end(libc::SIGTERM)?;
-    lab.stop_daemon("h2")?;
-    lab.install("h2", older::build("0.3.0")?)?;
-    lab.start_daemon("h2")?;
-    lab.start_proxy("h2", &[])?;
-
-    await_success("the warning", || {
-        edge.ctl("proxy set edge --unset acme")?;
-        let output = authority.enable(&edge)?;
-        ensure!(output.contains("h2 has no DNS challenge"), "{output}");
-        Ok(())
-    })?;
-    edge.site("*.apps.example.test", "redirect.path = '/'")?;
-    await_https(&edge, &authority, HOSTS[0])
 }
 
 #[test]

@@ -1,10 +1,9 @@
-//! Paths and shared settings that instances claim, also beside a host whose release knows neither.
+//! Paths and shared settings that instances claim.
 
 use anyhow::Result;
-use overlay_netns_harness::older;
-use overlay_tests::sites::{Backend, Edge, HOSTS, OUTSIDE, connect};
+use overlay_tests::sites::{Backend, Edge, OUTSIDE};
 
-use super::{await_success, edge, own_edge};
+use super::edge;
 
 const LOGIN: &str = "[settings.login]\nforward_auth = { to = 'doorman', path = '/auth' }\n\
                      [[settings.login.rule]]\npath = '/oauth2'\nto = 'doorman'\nforward_auth = false";
@@ -57,41 +56,5 @@ fn path_is_closed_until_its_login_is_defined_and_shares_the_limit_of_its_delegat
     for command in ["site settings list", "site settings show login", "site export", "export"] {
         assert!(edge.ctl(command)?.contains("forward_auth"), "{command}");
     }
-    Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_does_not_serve_a_claim_without_its_settings() -> Result<()> {
-    let Some(edge) = own_edge("silab") else { return Ok(()) };
-    let lab = edge.lab();
-    lab.expect_problems(&["SITE_UNSERVED"]);
-    edge.ctl("site allow *.test --hosts all")?;
-    edge.ctl("site settings add lan --set sources=10.0.0.0/8")?;
-    let guarded = claimant(&edge, 0, "guarded", "host=guarded.test settings=lan")?;
-    let await_on_h2 = |name: &str, status: u16| {
-        await_success(&format!("{status} for {name}"), || {
-            let response = connect(&edge.outside, HOSTS[1], 80)?.ask(&format!("GET {name}"), &[])?;
-            anyhow::ensure!(response.status() == status, "{}", response.head);
-            Ok(())
-        })
-    };
-
-    // An older proxy beside a newer daemon gets the guard in keys that it knows.
-    edge.proxies[1].replace_or_end(libc::SIGTERM)?;
-    lab.install("h2", older::build("0.3.0")?)?;
-    let _older_proxy = lab.start_proxy("h2", &[])?;
-    await_on_h2("guarded.test", 403)?;
-
-    lab.stop_daemon("h2")?;
-    lab.start_daemon("h2")?;
-    let later = claimant(&edge, 0, "later", "host=later.test settings=lan")?;
-    let _plain = claimant(&edge, 0, "plain", "host=plain.test")?;
-    await_on_h2("plain.test", 200)?;
-    await_on_h2("later.test", 404)?;
-    connect(&edge.outside, HOSTS[1], 80)?.ask("GET guarded.test", &[])?;
-
-    assert_eq!([guarded.requests(), later.requests()], [0, 0]);
-    assert!(edge.await_problem("h1", "SITE_UNSERVED")?.contains("before 0.4.0"));
     Ok(())
 }

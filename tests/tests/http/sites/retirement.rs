@@ -3,7 +3,7 @@
 use anyhow::Result;
 use overlay_control::api::call;
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, older, wait_for};
+use overlay_netns_harness::{Binaries, wait_for};
 use overlay_tests::{Certified, can_use, lab_name};
 
 #[test]
@@ -63,31 +63,4 @@ fn retired_host_leaves_the_authority_and_any_other_removal_replaces_it() -> Resu
     assert!(warnings_of("h1", "node forget h3")?.contains("replaces its inner authority"));
     authority_after(&second)?;
     Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_can_be_retired_but_blocks_the_retirement_of_its_peers() -> Result<()> {
-    if !can_use("retirement", &[]) {
-        return Ok(());
-    }
-    let cluster = Certified::standby(&lab_name("sro"), Binaries::for_tests()?, 3)?;
-    let lab = &cluster.lab;
-    lab.expect_problems(&["SITE_UNSERVED", "PROXY_DOWN"]);
-    lab.stop_daemon("h2")?;
-    lab.install("h2", older::build("0.3.0")?)?;
-    lab.start_daemon("h2")?;
-    cluster.init("h1")?;
-    cluster.join("h2", "h1")?;
-    cluster.join("h3", "h1")?;
-    lab.wait_ready(MAX_WAIT)?;
-
-    lab.ctl_ok("h1", &["proxy", "add", "edge", "--hosts", "h2,h3"])?;
-    lab.ctl_ok("h1", &["site", "add", "wiki.site.overlay.internal", "--to", "wiki"])?;
-    let _proxies = [lab.start_proxy("h2", &[])?, lab.start_proxy("h3", &[])?];
-    wait_for("the authority", MAX_WAIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok())?;
-    assert!(cluster.refused("h1", &["node", "forget", "h3", "--retired"])?.1.contains("on h2"));
-
-    lab.ctl_ok("h2", &["leave"])?;
-    lab.ctl_ok("h1", &["node", "forget", "h2", "--retired"]).map(drop)
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use overlay_netns_harness::load::{self, Amount, Content};
-use overlay_netns_harness::{ip, netns, older, run_in};
+use overlay_netns_harness::{ip, netns, run_in};
 use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{Echo, udp_socket};
 use std::net::{IpAddr, SocketAddr};
@@ -202,24 +202,6 @@ fn rule_opens_a_service_on_the_host_itself_and_removal_ends_the_flows() -> Resul
         site.lab.expect_problems(&["POLICY_RULE"]);
         site.ctl("h1", "device rm laptop")?;
         eventually("its flows to end", || Ok(!has_flow()?))
-    })
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_takes_the_policy_and_serves_what_a_rule_allows() -> Result<()> {
-    on_site("dvold", |site| {
-        site.lab.stop_daemon("h2")?;
-        site.lab.install("h2", older::build("0.3.0")?)?;
-        site.lab.start_daemon("h2")?;
-        let server = site.serve("h2", "default")?;
-        let _laptop = site.connect("laptop")?;
-
-        site.apply_policy("allow tcp/7000 from device:laptop to host:h2")?;
-        talk(site.home(), server.v4())?;
-
-        site.apply_policy("allow tcp/7000 from device:laptop to host:h2 http GET")?;
-        site.denial().of_access(site.home(), server.v4())
     })
 }
 

@@ -1,7 +1,7 @@
 //! A thief with the authority's key: retired keys, rival rotations, the recovery key, and members that expire.
 
 use overlay_control::Timestamp;
-use overlay_netns_harness::{CONFIG_PATH, older};
+use overlay_netns_harness::CONFIG_PATH;
 use overlay_routing::gossip::cluster_id;
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
@@ -88,7 +88,7 @@ fn retired_key_and_a_member_cannot_take_the_cluster_back() {
     let stolen = steal_key(&lab);
 
     lab.lab.stop_daemon("h3").unwrap();
-    let mut thief = Impostor::of(&lab.lab, "h3", &[]).unwrap();
+    let mut thief = Impostor::of(&lab.lab, "h3").unwrap();
     lab.lab.ctl_ok("h1", &["ca", "rotate"]).unwrap();
     let rightful =
         wait_for("the new key", LIMIT, || Some(signed_by(&lab, "h1")).filter(|key| *key != stolen.id().to_string()))
@@ -221,7 +221,7 @@ fn recovery_undoes_a_node_label_and_brings_a_configured_member_back_on_request()
     lab.lab.ctl_ok("h1", &["cert", "revoke", &id]).unwrap();
     wait_for("h2 to drop the office", LIMIT, || lab.peer("h2", "office").is_none().then_some(())).unwrap();
     lab.lab.stop_daemon("h1").unwrap();
-    let mut thief = Impostor::of(&lab.lab, "h1", &[]).unwrap();
+    let mut thief = Impostor::of(&lab.lab, "h1").unwrap();
     let members = thief.gossip.members();
     let mut labelled = members[0].authority.certificate().unwrap().certificate.clone();
     labelled.labels.insert(NODE_LABEL.to_owned(), "planted".to_owned());
@@ -302,40 +302,6 @@ fn rotation_whose_host_is_lost_is_abandoned_and_status_names_both_keys() {
     renew_until_signed_anew(&lab, "h3", &kept);
     wait_for("the old keys to be retired", LIMIT, || lab.lab.ctl_ok("h2", &["ca", "rotate", "--finish"]).ok()).unwrap();
     wait_for("the rival to end", LIMIT, || lab.status("h3").ok()?.problems.is_empty().then_some(())).unwrap();
-    wait_reaches(&lab, "h2c1", "h3c1");
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_keeps_working_is_named_and_follows_after_an_upgrade() {
-    let Some(lab) = cluster("recold", 3) else { return };
-    let _logs = lab.lab.logs_on_failure();
-    lab.lab.expect_error("an authority revoked this host");
-    lab.lab.stop_daemon("h3").unwrap();
-    lab.lab.install("h3", older::build("0.4.0").unwrap()).unwrap();
-    lab.lab.start_daemon("h3").unwrap();
-    for host in ["h1", "h2"] {
-        wait_for("the older release", LIMIT, || lab.peer(host, "h3")?.version.filter(|version| version == "0.4.0"))
-            .unwrap();
-    }
-
-    let key = make_key(&lab, KEY, &[]);
-    assert!(key["notes"][0].as_str().unwrap().ends_with("upgrade h3"), "{key}");
-    wait_pinned(&lab, &["h2"], &key);
-    wait_reaches(&lab, "h2c1", "h3c1");
-    carry_key(&lab, "h2");
-    let since = next_second();
-    let answer =
-        lab.lab.ctl_json("h2", &["ca", "recover", KEY, "--passphrase-file", PASSPHRASE, "--since", &since]).unwrap();
-    assert!(answer["notes"][0].as_str().unwrap().contains("upgrade h3"), "{answer}");
-    lab.lab.stop_daemon("h1").unwrap();
-
-    lab.lab.stop_daemon("h3").unwrap();
-    lab.lab.install("h3", Binaries::for_tests().unwrap()).unwrap();
-    lab.lab.start_daemon("h3").unwrap();
-    lab.lab.ctl_ok("h3", &["ca", "pin", key["fingerprint"].as_str().unwrap()]).unwrap();
-    let recovered = signed_by(&lab, "h2");
-    wait_for("h3 to follow", LIMIT, || (signed_by(&lab, "h3") == recovered).then_some(())).unwrap();
     wait_reaches(&lab, "h2c1", "h3c1");
 }
 

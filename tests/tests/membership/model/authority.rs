@@ -113,7 +113,7 @@ fn final_decisions_hold_in_every_order_against_a_member_with_the_old_key() {
     assert_holds(AuthorityModel::new(honest_hosts, FORGED, Memory::Decisions));
 }
 
-/// The control. It is the fault of releases up to 0.5.0.
+/// The control.
 #[test]
 fn checker_finds_the_retired_key_that_returns_if_trust_is_worked_out_from_records() {
     let model = AuthorityModel::new(1, &[Message::ThiefNamesX], Memory::NewestRecords);

@@ -7,7 +7,6 @@ use overlay_routing::gossip::{Gossip, GossipConfig, MembershipConfig, OwnHost, c
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use overlay_wire::membership::{
     CaId, Certificate, ClusterSettings, MemberLabels, MemberRights, SerialNumber, SignedCertificate,
 };
@@ -102,7 +101,7 @@ pub(super) fn start(host: u8, prefixes: &[Prefix], membership: MembershipConfig,
         wireguard_key: [host; 32],
         encapsulation: Encapsulation::Wireguard,
         mtu: Mtu::ETHERNET,
-        features: FEATURE_DEFINITIONS | FEATURE_TRIALS,
+        features: 0,
         software: "model".into(),
         prefixes: prefixes.to_vec(),
     };

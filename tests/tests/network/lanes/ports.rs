@@ -3,13 +3,13 @@
 use anyhow::Result;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, nft, older, wait_for};
+use overlay_netns_harness::{nft, wait_for};
 use overlay_tests::Overlay;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use super::{assert_none_refused, await_sessions, start};
+use super::{assert_none_refused, start};
 
 /// Runs `work` while one verified stream after the other goes from h1 to h2. Each has another port, and so may take another lane.
 fn while_streaming(overlay: &Overlay, work: impl FnOnce() -> Result<()>) -> Result<()> {
@@ -56,28 +56,4 @@ fn busy_worker_sends_from_its_own_port_only_while_that_gets_through() -> Result<
     })?;
     assert_none_refused(&overlay);
     Ok(())
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn older_host_sees_only_the_listening_port_until_it_is_upgraded() -> Result<()> {
-    let older = older::build("0.4.0")?;
-    let Some(overlay) = start("lnpold") else { return Ok(()) };
-    let lab = &overlay.lab;
-    let _logs = lab.logs_on_failure();
-
-    while_streaming(&overlay, || {
-        await_own_port(&overlay)?;
-        lab.install("h2", older)?;
-        lab.take_over("h2")?;
-        wait_for("h1 to notice", MAX_WAIT, || overlay.peer("h1", "h2").ok()?.source_ports.is_none().then_some(()))?;
-        await_sessions(&overlay)?;
-        assert_eq!(overlay.peer("h1", "h2")?.source_ports, None);
-        assert!(overlay.peer("h2", "h1")?.endpoint.unwrap().ends_with(":51821"));
-        assert_none_refused(&overlay);
-
-        lab.install("h2", Binaries::for_tests()?)?;
-        lab.take_over("h2")?;
-        await_own_port(&overlay)
-    })
 }

@@ -202,9 +202,7 @@ run_early() {
 upgrade() {
     grep -qF " $(cat /srv/old-version)" /srv/version-before
     install_new >/srv/installed
-    # Only a restart gives the daemon the rights of the new unit.
-    grep 'because its unit has changed' /srv/installed || { cat /srv/installed; return 1; }
-    overlayctl upgrade | grep 'has taken over'
+    grep 'has taken over' /srv/installed || { cat /srv/installed; return 1; }
 }
 
 # podman's counterpart of README's compose file.

@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn rate_below_its_lead_over_the_baseline_is_missed() {
         for (rate, needed) in Quantity::RATES.into_iter().zip([100.0, 100.0, 100.0, 100.0, 100.0]) {
-            let name = format!("wireguard / overlayd 0.5.0, {}", rate.name());
+            let name = format!("wireguard / overlayd 0.6.0, {}", rate.name());
             let held = |ours| verdict(&name, rate, &[(WIREGUARD, ours), (Baseline, 100.0)]);
 
             assert_eq!(held(needed + 1.0), Some(true), "{name}");
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn higher_idle_cost_is_missed() {
-        let name = "wireguard / overlayd 0.5.0, idle processor time";
+        let name = "wireguard / overlayd 0.6.0, idle processor time";
         let held = |ours| verdict(name, Quantity::IdleCost, &[(WIREGUARD, ours), (Baseline, 0.5)]);
 
         assert_eq!([0.4, 0.6].map(held), [Some(true), Some(false)]);

@@ -13,27 +13,26 @@ use super::{HOSTS, LIMIT, all_reach};
 /// Opens the backup among the fixtures.
 const PASSPHRASE: &str = "a passphrase for a fixture\n";
 
-/// Definitions for a release that has sites and the mesh, each with the host that makes it.
-const HTTP_SETTINGS: [(&str, &str); 8] = [
+/// Definitions of sites and the mesh, each with the host that makes it.
+const HTTP_SETTINGS: [(&str, &str); 10] = [
     ("h2", "instance add web 10.42.1.4:80"),
     ("h1", "proxy add edge --hosts h1"),
     ("h1", "site add shop.example.com --to web --hosts h2 --set compress=true"),
     ("h1", "site add wiki.site.overlay.internal --to web --hosts h2"),
     ("h2", "site allow *.apps.example.com --hosts h2,h3"),
-    ("h1", "service set web --http --http-set retry={statuses=[503],attempts=2}"),
+    ("h1", "service set web --http --set retry={statuses=[503],attempts=2}"),
     ("h1", "route grant 192.168.7.0/24 h3"),
     ("h3", "route add 192.168.7.0/24"),
+    ("h1", "proxy set edge --set local_domains=home"),
+    ("h1", "site add wiki.home --to web --hosts h2"),
 ];
 
-/// Definitions for a release that has the store of definitions.
+/// Further definitions for the cluster's file.
 const STORE_SETTINGS: [&str; 3] = [
     "site settings add office --set sources=192.0.2.0/24",
     "site set wiki.site.overlay.internal --set settings=office",
     "network add back --internal",
 ];
-
-/// Definitions for a release that has recordings, which came together with the local authority.
-const LOCAL_SETTINGS: [&str; 2] = ["proxy set edge --set local_domains=home", "site add wiki.home --to web --hosts h2"];
 
 /// The files that describe the lab's kernel and machine, which no later test has.
 const LEFT_OUT: [&str; 5] = ["plumbing.json", "sysctl-undo.json", "overlayd.lock", "machine.json", "last-start.json"];
@@ -48,15 +47,10 @@ pub(super) fn write(lab: &Lab, directory: &Path) -> Result<()> {
     lab.ctl_ok("h1", &["ca", "export", "/run/overlay-ca.backup", "--passphrase-file", "/run/passphrase"])?;
     fs::create_dir_all(directory)?;
     fs::copy(issuer.path("/run/overlay-ca.backup"), directory.join("overlay-ca.backup"))?;
-    let has_recordings = lab.ctl("h1", &["policy", "record", "1h"])?.status.success();
-    if has_recordings {
-        write_recording(lab, directory)?;
-    }
-    if Path::new(&lab.program(issuer, "overlay-proxy")).exists() {
-        write_proxy(lab, directory, if has_recordings { &LOCAL_SETTINGS } else { &[] })?;
-    }
-    let has_store = lab.ctl("h1", &["export"])?.status.success();
-    let _docker = has_store.then(|| write_store(lab, directory)).transpose()?;
+    lab.ctl_ok("h1", &["policy", "record", "1h"])?;
+    write_recording(lab, directory)?;
+    write_proxy(lab, directory)?;
+    let _docker = write_store(lab, directory)?;
 
     for host in HOSTS {
         lab.stop_daemon(host)?;
@@ -81,8 +75,8 @@ fn write_recording(lab: &Lab, directory: &Path) -> Result<()> {
 }
 
 /// Defines sites and a service in the mesh, and writes the state of the proxy on h1 with its authorities.
-fn write_proxy(lab: &Lab, directory: &Path, local_settings: &[&str]) -> Result<()> {
-    for (host, line) in HTTP_SETTINGS.into_iter().chain(local_settings.iter().map(|line| ("h1", *line))) {
+fn write_proxy(lab: &Lab, directory: &Path) -> Result<()> {
+    for (host, line) in HTTP_SETTINGS {
         lab.ctl_ok(host, &line.split(' ').collect::<Vec<_>>())?;
     }
     for host in HOSTS {
@@ -93,10 +87,8 @@ fn write_proxy(lab: &Lab, directory: &Path, local_settings: &[&str]) -> Result<(
 
     let state = lab.host("h1")?.path("/var/lib/overlay-proxy");
     let (authority, _) = wait_for("the inner authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok())?;
-    if !local_settings.is_empty() {
-        let (local, _) = wait_for("the local authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca", "--local"]).ok())?;
-        fs::write(directory.join("local-authority.crt"), local)?;
-    }
+    let (local, _) = wait_for("the local authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca", "--local"]).ok())?;
+    fs::write(directory.join("local-authority.crt"), local)?;
     wait_for("the proxy's tables", LIMIT, || state.join("tables.json").exists().then_some(()))?;
     proxy.replace_or_end(libc::SIGTERM)?;
 

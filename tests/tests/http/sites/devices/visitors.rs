@@ -1,7 +1,5 @@
 //! Lists of visitors, the guards that labels leave behind, and the proxy's move to another host.
 
-use overlay_netns_harness::older;
-
 use super::*;
 
 const NO_SITE: (u16, &str) = (404, "no_site");
@@ -119,46 +117,4 @@ fn guard_of_a_stopped_container_and_the_local_authority_move_with_the_proxy() ->
     await_at(&stranger, &outside, "a.test", NO_SITE)?;
     scene.await_output("h1", "site forget a.test", &["removes protection from a.test: `private` of wiki on h2"])?;
     await_at(&stranger, &outside, "a.test", SERVED)
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn proxy_of_0_5_refuses_a_site_with_a_list() -> Result<()> {
-    let older = older::build("0.5.0")?;
-    if !Laptop::can_use("sites") {
-        return Ok(());
-    }
-    let scene = Scene::start("svo")?;
-    let lab = scene.lab();
-    lab.expect_problems(&["SITE_UNSERVED", "SITE_CLOSED", "SITE_INVALID"]);
-    lab.install("h3", older)?;
-    lab.start_daemon("h3")?;
-    scene.cluster.join("h3", "h1")?;
-    scene.ctl("h1", "proxy add edge --hosts h3")?;
-    lab.start_proxy("h3", &[])?;
-
-    let stranger = lab.view("h1")?;
-    let outside = lab.host("h3")?.underlay_v4().to_string();
-    scene.ctl("h1", &format!("site add defined.test --to books {PLAIN}"))?;
-    scene.ctl("h1", &format!("site allow claimed.test {PLAIN} --set share=true"))?;
-    let claim = |service: &str, word: &str| {
-        let address = scene.servers[0].address;
-        scene.ctl(
-            "h2",
-            &format!("instance add {service} {address} --id {service} --site host=claimed.test --site {word}"),
-        )
-    };
-    claim("api", "path=/api")?;
-    await_at(&stranger, &outside, "defined.test", SERVED)?;
-    await_at(&stranger, &outside, "claimed.test/api", SERVED)?;
-
-    scene.await_output(
-        "h1",
-        "site set defined.test --set visitors=devices",
-        &["the release on h3 does not know `visitors`"],
-    )?;
-    claim("wiki", "visitors=devices")?;
-    await_at(&stranger, &outside, "defined.test", (403, "closed"))?;
-    await_at(&stranger, &outside, "claimed.test/api", NO_SITE)?;
-    scene.await_output("h2", "status", &["the proxy on h3 does not serve claimed.test as its list asks"])
 }

@@ -15,7 +15,6 @@ mod guides;
 mod scan;
 mod survey;
 
-use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
@@ -25,7 +24,7 @@ use overlay_tests::Laptop;
 use overlay_tests::{lab_name, package};
 
 use self::scan::{Way, scan};
-use self::survey::{Survey, Wishes, caller, has, is_far};
+use self::survey::{Survey, Wishes, caller, is_far};
 use super::terminal::LIMIT;
 
 #[derive(Clone, Copy)]
@@ -127,10 +126,6 @@ impl Host {
         Wishes { promised: if self.is_member { &PROMISED } else { &[] }, is_asked_for }
     }
 
-    fn holes(&self, event: &str) -> Result<BTreeSet<Way>> {
-        self.survey.holes(&self.machine, self.wishes(), event)
-    }
-
     fn check(&self, event: &str) -> Result<()> {
         self.survey.check(&self.machine, self.wishes(), event)
     }
@@ -193,18 +188,6 @@ fn check_life(subject: &str, kind: Kind) -> Result<()> {
     host.check("the removal and a reboot")
 }
 
-/// Returns a host that has been upgraded from the last release, with the words of the upgrade.
-fn upgraded(subject: &str, kind: Kind) -> Result<Option<(Host, String)>> {
-    let Some(mut host) = Host::lived_in(subject, kind)? else { return Ok(None) };
-    host.install(&older::build_package(older::LAST_RELEASE)?.with_file_name(""))?;
-    host.join()?;
-    host.reboot()?;
-    ensure!(has(&host.holes("the last release")?, "stranger", "lan", 80), "the control");
-
-    let said = host.install(&package::directory()?)?;
-    Ok(Some((host, said)))
-}
-
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn sample_opens_nothing_and_names_the_owners_rules() -> Result<()> {
@@ -231,27 +214,17 @@ fn sample_opens_nothing_and_names_the_owners_rules() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn upgrade_closes_what_the_last_release_had_opened() -> Result<()> {
-    let Some((mut host, _)) = upgraded("lvupg", Kind { projects: 3, ..DOCKER_26 })? else { return Ok(()) };
-    host.machine.until("! iptables -S DOCKER-USER | grep overlayd", LIMIT)?;
+fn upgrade_from_the_last_release_opens_nothing() -> Result<()> {
+    let Some(mut host) = Host::lived_in("lvupg", Kind { projects: 3, ..DOCKER_26 })? else { return Ok(()) };
+    host.install(&older::build_package(older::LAST_RELEASE)?.with_file_name(""))?;
+    host.join()?;
+    host.reboot()?;
+    host.check("the last release")?;
+
+    host.install(&package::directory()?)?;
     host.check("the upgrade")?;
     host.reboot()?;
     host.check("the upgrade and a reboot")
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn upgrade_of_a_possible_router_warns_and_names_the_cure() -> Result<()> {
-    let Some((mut host, said)) = upgraded("lvrtr", NEVER_FORWARDED)? else { return Ok(()) };
-    ensure!(said.contains("warning: this host still forwards IPv4"), "{said}");
-    host.reboot()?;
-    ensure!(has(&host.holes("the upgrade")?, "stranger", "lan", 80), "the owner may rely on that");
-
-    let advice = host.machine.until("overlayctl status | grep -A3 FORWARDING_KEPT", LIMIT)?;
-    let file = advice.split_whitespace().find(|word| word.starts_with("/etc/")).context("no file is named")?;
-    host.machine.sh(&format!("rm {file}"))?;
-    host.reboot()?;
-    host.check("the cure")
 }
 
 macro_rules! lives {

@@ -82,7 +82,7 @@ impl Survey {
     }
 
     /// Scans until all that must answer does. Returns the ways that nobody has asked for, in any of those scans.
-    pub(super) fn holes(&self, machine: &Machine, wishes: Wishes, event: &str) -> Result<BTreeSet<Way>> {
+    fn holes(&self, machine: &Machine, wishes: Wishes, event: &str) -> Result<BTreeSet<Way>> {
         let began = Instant::now();
         let mut holes = BTreeSet::new();
         loop {
@@ -128,7 +128,7 @@ fn state(machine: &Machine) -> String {
     machine.sh(script).unwrap_or_else(|error| error.to_string())
 }
 
-pub(super) fn has(ways: &BTreeSet<Way>, from: &str, to: &str, port: u16) -> bool {
+fn has(ways: &BTreeSet<Way>, from: &str, to: &str, port: u16) -> bool {
     ways.iter().any(|way| way.from == from && way.to == to && way.port == port && way.is_ipv4)
 }
 

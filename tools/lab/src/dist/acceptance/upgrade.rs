@@ -1,6 +1,6 @@
 //! Two booted hosts go from the last release's package to this one's through a signed repository, while clients use a site and the mesh.
 //!
-//! A changed unit makes that a restart. The package is then installed once more, which must be a take-over.
+//! That is a take-over, unless a unit has changed. The package is then installed once more, which must be a take-over.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -57,8 +57,6 @@ pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))?;
 
     let lab = hosts::create_lab()?;
-    // The plugin of 0.3.0 has changed Docker's settings, and the upgrade steps say how to undo that.
-    lab.expect_problems(&["DOCKER_SEARCH"]);
     let hosts = found_cluster(&lab, &old_package, directory.path())?;
     let repository = Repository::publish(files, &lab, "h3")?;
     let clients = clients(&lab, &hosts, directory.path())?;
@@ -133,7 +131,7 @@ fn found_cluster(lab: &Lab, package: &Path, directory: &Path) -> Result<[Host; 2
     h1.sh("overlayctl init prod --name h1 --pool 10.42.0.0/16")?;
     h2.sh(&format!("overlayctl join {} --name h2", h1.sh("overlayctl invite")?.trim()))?;
     h1.sh(&format!(
-        "overlayctl service add shop -p 80 --vip {SERVICE_ADDRESS} --http --http-set response_headers.set.{MESH_HEADER}=yes"
+        "overlayctl service add shop -p 80 --vip {SERVICE_ADDRESS} --http --set response_headers.set.{MESH_HEADER}=yes"
     ))?;
 
     let hosts = [Host::start("h1", h1, directory)?, Host::start("h2", h2, directory)?];
