@@ -125,15 +125,7 @@ impl Predecessor {
             }
         })
         .await?;
-        if is_too_old(&offer.software) {
-            let why = format!("it runs {}, and a take-over needs {OLDEST_RELEASE} or later", offer.software);
-            return Err(ApiError::new(
-                Code::Unsupported,
-                "this host cannot be upgraded while it runs",
-                why,
-                UPGRADE_STEP,
-            ));
-        }
+        check_release(&offer.software)?;
 
         let mut named =
             |needed| received.extract_if(.., |(name, _)| name == needed).map(|(_, fd)| fd).collect::<Vec<_>>();
@@ -164,6 +156,15 @@ impl Predecessor {
     pub(crate) fn failure_reporter(&self) -> Self {
         Self { link: Arc::clone(&self.link), is_parent: self.is_parent }
     }
+}
+
+/// Refuses a predecessor whose release is too old. It carries on, and shows the error in its `status`.
+pub(super) fn check_release(software: &str) -> Result<(), ApiError> {
+    if !is_too_old(software) {
+        return Ok(());
+    }
+    let why = format!("it runs {software}, and a take-over needs {OLDEST_RELEASE} or later");
+    Err(ApiError::new(Code::Unsupported, "this host cannot be upgraded while it runs", why, UPGRADE_STEP))
 }
 
 /// Tells the predecessor why this daemon cannot take over, so that its `status` shows it.

@@ -12,6 +12,7 @@ use overlay_dataplane::service::NatTranslator;
 use super::link::{FlowTableKind, HandOverError, HandOverFrame, HandOverLink};
 use super::message::{HandOverMessage, VERSIONS, common_version};
 use super::shared_settings::SharedHostSettings;
+use super::successor::check_release;
 use crate::process::upgrades::{AfterHandOver, Upgrades};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -30,6 +31,14 @@ fn receive(bytes: &[u8]) -> Result<HandOverFrame, HandOverError> {
     far.write_all(bytes).unwrap();
     drop(far);
     HandOverLink::new(near).unwrap().receive(LONG)
+}
+
+#[test]
+fn predecessor_before_0_6_is_refused_with_the_step() {
+    let refusal = check_release("0.5.0+549722eac2").unwrap_err();
+    assert_eq!(refusal.code, Code::Unsupported.name());
+    assert!(refusal.why.contains("0.5.0") && refusal.next.contains("reboot"), "{refusal}");
+    check_release("0.6.0+0a85bc974e").unwrap();
 }
 
 #[test]

@@ -10,7 +10,6 @@ use overlay_config::{Config, MemberConfig, PublicKey};
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::service::MeshTable;
-use overlay_definitions::stored::StoredText as _;
 use overlay_director::elections::{ElectionOutcome, ElectionOutcomes};
 use overlay_director::{
     ClockReading, Director, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, NodePolicies, PeerTable,

@@ -213,7 +213,7 @@ fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
 }
 
 #[test]
-fn subscription_to_labels_outlasts_cuts_restarts_and_older_members() {
+fn subscription_to_labels_outlasts_cuts_and_restarts() {
     hold("pod-labels", request(32, 10.0, 1));
     // The control: a smaller cluster tells every member of every pod.
     let small = outcome("pod-labels", request(8, 10.0, 1));

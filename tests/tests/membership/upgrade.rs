@@ -4,7 +4,9 @@ mod checks;
 mod fixture;
 mod interrupted;
 mod last_release;
+mod messages;
 mod stored;
+mod too_old;
 
 use fixture::Fixture;
 

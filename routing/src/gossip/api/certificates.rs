@@ -13,7 +13,7 @@ use crate::gossip::config::GossipError;
 use crate::gossip::membership::{MemberIntroduction, MembershipConfig};
 use crate::gossip::renewal::CertificateRenewal;
 use crate::gossip::trust::{ExpiredMembers, ReissueSubject};
-use crate::gossip::view::{CertificateStatus, GossipEvent};
+use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
 use crate::membership::ClusterState;

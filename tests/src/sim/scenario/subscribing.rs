@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_routing::gossip::OwnHost;
-
 use super::Request;
-use crate::sim::cast;
 use crate::sim::disk::Damage;
 use crate::sim::fault::Fault;
 use crate::sim::outcome::{Outcome, Row};

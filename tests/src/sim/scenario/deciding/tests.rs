@@ -1,12 +1,10 @@
 //! Services and public addresses in the cluster's store: restarts, trials and configuration files.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use overlay_director::{StoredText as _, configured_services};
 use overlay_wire::definition::{Content, EntryTrial};
 use overlay_wire::edge::EdgePurpose;
-use overlay_wire::gossip::HostZone;
 use overlay_wire::gossip::services::TimedVersion;
 
 use super::*;
