@@ -231,7 +231,7 @@ impl PeerState {
         }
     }
 
-    /// The next pending packet. Those that waited too long go first by [`Self::drop_aged`].
+    /// The next pending packet. Those that waited too long go first by `Self::drop_aged`.
     pub fn pop_pending(&mut self) -> Option<Vec<u8>> {
         self.pending.pop_front().map(|next| next.bytes)
     }

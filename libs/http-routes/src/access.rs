@@ -202,7 +202,7 @@ pub(crate) fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap)
     }
 }
 
-/// The names of the headers that [`remove_overrides`] removes.
+/// The names of the headers that `remove_overrides` removes.
 #[must_use]
 pub fn overrides(checks: &[RequestCheck]) -> &'static [&'static str] {
     let on_method = DependentRule::of(checks, RequestMatcher::depends_on_method);

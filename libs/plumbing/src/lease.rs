@@ -3,7 +3,7 @@
 //! A lease is `prepared` before anything is created, and `committed` once the container side is done. After a crash,
 //! the leases therefore name everything that may exist. A removed lease stays as `cooling` until its addresses may be
 //! reused. It gets a separate file, because the name may be attached again meanwhile. One with an assignee stays longer:
-//! see [`crate::remembered`]. The proxy's last lease stays for good.
+//! see `crate::remembered`. The proxy's last lease stays for good.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Addresses that plugins reserve before there is an endpoint: one fsynced file per address, in the directory `held`.
 //!
 //! A released address stays as `cooling` until its cooldown is over. Until then, only its owner may ask for it.
-//! One with an assignee stays longer: see [`crate::remembered`].
+//! One with an assignee stays longer: see `crate::remembered`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

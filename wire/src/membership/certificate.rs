@@ -1,6 +1,6 @@
 //! The certificate: what a cluster's authority (its CA) says about one member.
 //!
-//! A certificate is at most [`MAX_CERTIFICATE_BYTES`] long, including its signature. The authority signs a domain tag,
+//! A certificate is at most `MAX_CERTIFICATE_BYTES` long, including its signature. The authority signs a domain tag,
 //! the cluster id and every byte before the signature.
 
 use std::collections::BTreeMap;
@@ -83,7 +83,7 @@ impl SerialNumber {
     /// The largest counter.
     pub(crate) const MAX_COUNTER: u64 = (1 << 48) - 1;
 
-    /// Builds a serial; `None` if the counter is above [`Self::MAX_COUNTER`].
+    /// Builds a serial; `None` if the counter is above `Self::MAX_COUNTER`.
     #[must_use]
     pub fn new(slot: u16, counter: u64) -> Option<Self> {
         (counter <= Self::MAX_COUNTER).then_some(Self(u64::from(slot) << 48 | counter))

@@ -25,7 +25,7 @@ pub struct PolicyStatus {
     pub hash: [u8; 32],
     /// The outcome.
     pub outcome: PolicyOutcome,
-    /// Why it was refused; empty otherwise. A reason longer than [`MAX_REASON_BYTES`] is truncated.
+    /// Why it was refused; empty otherwise. A reason longer than `MAX_REASON_BYTES` is truncated.
     pub reason: String,
 }
 

@@ -14,18 +14,6 @@ pub(crate) enum MetricKind {
     Histogram,
 }
 
-impl MetricKind {
-    /// The word used on the page.
-    #[cfg(test)]
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Counter => "counter",
-            Self::Gauge => "gauge",
-            Self::Histogram => "histogram",
-        }
-    }
-}
-
 /// One metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MetricDefinition {

@@ -183,7 +183,7 @@ pub(crate) fn steer_by_lane(socket: &impl AsRawFd, count: u32) -> io::Result<()>
     )
 }
 
-/// Applies [`steer_by_lane`] to the first worker's sockets of IPv4 and IPv6, if there are several workers.
+/// Applies `steer_by_lane` to the first worker's sockets of IPv4 and IPv6, if there are several workers.
 pub fn steer_lanes(first: &[Option<Arc<OwnedFd>>; 2], workers: usize) {
     if workers < 2 {
         return;
