@@ -61,7 +61,7 @@ pub struct PodEgress {
     pub exit: EgressSpec,
 }
 
-/// The protocol of a Service's port. The overlay's own services have no SCTP, because older hosts could not read their records.
+/// The protocol of a Service's port. The overlay's own services have no SCTP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceProtocol {

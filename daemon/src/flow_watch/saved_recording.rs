@@ -170,7 +170,7 @@ mod tests {
 
         for bytes in files {
             let temporary = tempfile::tempdir().unwrap();
-            let directory = StateDir::open(&temporary.path().join("state")).unwrap();
+            let directory = StateDir::open(temporary.path()).unwrap();
             directory.replace("recording.json", &bytes).unwrap();
             let recording = load(&directory, "recording.json").unwrap().unwrap();
 

@@ -213,19 +213,6 @@ fn overwritten_version_of_a_former_author_can_be_dropped_without_the_right() {
 }
 
 #[test]
-fn version_right_after_a_trial_is_an_echo_only_in_formats_without_trials() {
-    for (kind, expected) in [(DefinitionKind::SERVICE, "tried"), (DefinitionKind::SITE, "old")] {
-        let key = DefinitionId::new(kind, "a");
-        let mut host = Host::new(0);
-        let trial = Some(EntryTrial { until_ms: 40, before: Some("old".to_owned()) });
-        let rank = host.put(key.clone(), Content { trial, ..content("tried") }, 30).plain_timestamp(40);
-
-        host.replica.import(ImportedVersion { key: key.clone(), rank, content: content("old"), author: author() }, 30);
-        assert_eq!(host.replica.definitions().text(&key, 30), Some(expected));
-    }
-}
-
-#[test]
 fn copy_in_an_older_file_does_not_strip_unknown_settings() {
     let mut host = Host::new(0);
     let rank = host.write(r#"{"a":1,"later":2}"#, 1).version().rank;

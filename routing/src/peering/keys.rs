@@ -1,8 +1,7 @@
 //! Chooses the owner of a WireGuard key that several peers claim.
 //!
 //! A member's record does not prove that the member owns the key in it. If every claim counted, members could cut each other off
-//! by publishing each other's keys. So one peer holds each key, and the others get no tunnel. Members prove their keys in gossip,
-//! except those of older releases.
+//! by publishing each other's keys. So one peer holds each key, and the others get no tunnel. Members prove their keys in gossip.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The body of the NAMES record: names of containers on the owner's host, with their addresses.
 //!
-//! A name is a single lower-case DNS label. Names of several labels have the same layout under the kind DOTTED_NAMES, which older
-//! releases ignore. The reader must check that the record's signer owns an address before accepting it.
+//! A name is a single lower-case DNS label. Names of several labels have the same layout under the kind DOTTED_NAMES.
+//! The reader must check that the record's signer owns an address before accepting it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

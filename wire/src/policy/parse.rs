@@ -288,7 +288,6 @@ fn options(words: &mut WordReader<'_>, has_tcp_ports: bool) -> Result<RuleOption
         words.position += 1;
         let position = words.position;
         let (flag, found) = match word {
-            // It is published as a comment, so that older hosts read the rest.
             _ if options.renew => return Err(words.unexpected(word, "the end of the rule, because `renew` comes last")),
             "renew" => (&mut options.renew, "renew"),
             "log" => (&mut options.log, "log"),

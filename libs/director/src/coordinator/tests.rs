@@ -481,7 +481,7 @@ fn stopped_coordinator_finishes_its_round_and_signals_again_when_resumed() {
 
 #[test]
 fn saved_proxies_count_as_running_before_the_members_are_heard() {
-    let sites = r#"{"definitions": [], "beside": {"proxy": {"is_serving": true}}}"#;
+    let sites = r#"{"proxy": {"is_serving": true}}"#;
     let mesh = r#"{
         "facts": {"run": "running"},
         "proxies": [{"name": "overlay-mesh", "addresses": ["10.42.1.9"], "is_serving": true}]

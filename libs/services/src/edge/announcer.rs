@@ -36,7 +36,7 @@ const ANNOUNCE_PAUSES: [Duration; 5] = [
     Duration::from_secs(5),
     Duration::from_secs(60),
 ];
-/// Marks the `turn` field as holding an announcer's seniority. Announcers of release 0.2.0 send 0 there.
+/// Marks the `turn` field as holding an announcer's seniority.
 const SENIORITY_FLAG: u8 = 0x80;
 /// An announcer gives way to a non-member that claims the address twice within this time (RFC 5227, section 2.4).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
@@ -389,7 +389,7 @@ impl AddressElection {
             // The one that reaches more members was on the side of the link where the cluster is.
             // Otherwise the one that has announced for longer has the clients.
             (Some(ObservedOwner::Member(_)), Some(tag)) => {
-                let own = if tag.turn & SENIORITY_FLAG == 0 { tag.turn } else { seniority(announcing.since, now) };
+                let own = seniority(announcing.since, now);
                 (tag.reach, tag.turn, tag.host) > (sender.reach, own, sender.host)
             }
             (Some(_), _) => announcing.non_member_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),

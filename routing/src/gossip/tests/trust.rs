@@ -224,7 +224,7 @@ fn unfinished_rotation_is_abandoned_by_another() {
     let mut other = issuer(&sim);
     commit_and_publish(&mut sim, 1, &mut other, Some(3));
     let stored = sim.nodes[1].gossip.record(&statement(1, 1, None, &[]).key);
-    assert_eq!(stored, Some(&statement(1, 3, Some(3), &[])), "older releases follow the higher version");
+    assert_eq!(stored, Some(&statement(1, 3, Some(3), &[])), "the store keeps the higher version");
     sim.run_until(SECOND * 10, |sim| sim.nodes.iter().all(|node| trusted(&node.gossip) == [1, 2, 3]));
 
     other.hear(sim.nodes[1].gossip.heard());

@@ -130,7 +130,7 @@ impl Issuer {
         next.ca = successor.to_bytes();
         let mut records = self.records(&next)?;
 
-        // After an abandoned rotation, older releases follow only a statement with a higher version than the one they hold.
+        // After an abandoned rotation, members' stores replace the statement that they hold only by a higher version.
         let of_keys = self.heard.records_of(ca.id()).filter(|record| record.key.shard == KEYS_SHARD);
         let above_held = of_keys.map(|record| record.version.saturating_add(1)).max().unwrap_or(0);
         if let Some(statement) = records.first_mut().filter(|statement| statement.version < above_held) {

@@ -101,7 +101,9 @@ fn loss_that_nobody_accepted_and_no_host_names_breaks_s21() {
     run(&mut cluster, 0, increase(1));
     run(&mut cluster, 1, increase(2));
     cluster.world.apply(Fault::Heal).unwrap();
-    require_agreement(&mut cluster).unwrap();
+    cluster.run_for(30 * SECOND).unwrap();
+    cluster.submit(0, Intent::Accept);
+    wait_until_idle(&mut cluster).unwrap();
 
     cluster.model.changes.values_mut().for_each(|change| change.is_acceptance = false);
     cluster.crash(1).unwrap();
@@ -204,7 +206,7 @@ fn trial_that_outlasts_its_time_breaks_s27() {
     let mut cluster = cluster();
     let mut trial = super::trials::begin(&mut cluster).unwrap();
     trial.end = cluster.world.now();
-    cluster.run_for(5 * SECOND).unwrap();
+    cluster.run_for(SECOND).unwrap();
     assert_breaks(trial.check(&cluster), "S27", "runs a trial after its end");
 }
 

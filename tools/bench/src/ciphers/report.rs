@@ -207,9 +207,15 @@ mod tests {
         let report = Report::new(Origin::without_program(), 1, 1, &samples, Absent::default());
         let json = serde_json::to_value(&report).unwrap();
         let record = crate::tests::recorded("ciphers");
+        let without_release = |what: &str| match what.split_once("overlayd ") {
+            Some((before, after)) => format!("{before}{}", after.trim_start_matches(|it: char| it != ',')),
+            None => what.to_owned(),
+        };
 
         for recorded in record["figures"].as_array().unwrap() {
-            assert!(report.figures.iter().any(|figure| recorded["what"] == figure.what), "{recorded}");
+            // The record may compare with an earlier baseline.
+            let what = without_release(recorded["what"].as_str().unwrap());
+            assert!(report.figures.iter().any(|figure| what == without_release(&figure.what)), "{recorded}");
         }
         for object in ["", "/measured/aes"] {
             for field in record.pointer(object).unwrap().as_object().unwrap().keys() {
