@@ -125,7 +125,7 @@ pub(crate) fn introduce_signed_bytes(
     [INTRODUCE_SIGNATURE_DOMAIN, cluster, &responder.0, ephemeral, unsigned].concat()
 }
 
-/// Draws a private key. The curves' own constructors need a newer `rand_core` than the one in this crate's public signatures.
+/// Draws a private key. The random bytes are wiped afterwards.
 pub(crate) fn random_key<Key: From<[u8; 32]>>(rng: &mut impl CryptoRng) -> Key {
     let mut bytes = Zeroizing::new([0; 32]);
     rng.fill_bytes(bytes.as_mut_slice());

@@ -24,7 +24,7 @@ use crate::process::shutdown::ShutdownMode;
 use crate::process::upgrades::failure;
 use crate::requests::MemberParts;
 use crate::take_over::{
-    HandOverSource, InheritedRun, Predecessor, ProbationOutcome, ReceivedOffer, RunConstants, Successor,
+    HandOverSource, InheritedRun, Predecessor, ProbationOutcome, ReceivedOffer, RunConstants, Successor, check_members,
 };
 
 /// How long a predecessor waits for a moment without requests. After that, those under way are finished and new ones wait.
@@ -92,8 +92,9 @@ pub(super) async fn take(
         parts.events.warn("flows-not-restored", None, why);
     }
     driver.load(inherited_run.state().await?);
-    // Handshakes that went to an outdated key or relay say nothing about this daemon. The probation still tests those members.
     let view = parts.gossip_view.view.load_full();
+    check_members(&view.members, &inherited_run.reached())?;
+    // Handshakes that went to an outdated key or relay say nothing about this daemon. The probation still tests those members.
     silent.retain(|member| handshake_path_to(*member, &view_before) == handshake_path_to(*member, &view));
     inherited_run.check_unreached(&silent)?;
     if process.signals.stop().now_or_never().is_some() {

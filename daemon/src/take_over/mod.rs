@@ -20,4 +20,4 @@ pub(crate) use message::RunConstants;
 pub(crate) use predecessor::{HandOverPlan, HandOverSource, ProbationOutcome, Successor, TakeBackState};
 pub(crate) use probation::Probation;
 pub(crate) use shared_settings::{SharedHostSettings, note_joined};
-pub(crate) use successor::{InheritedRun, Predecessor, ReceivedOffer, report_failure};
+pub(crate) use successor::{InheritedRun, Predecessor, ReceivedOffer, check_members, report_failure};

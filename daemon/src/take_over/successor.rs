@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_control::api::TakeOver;
+use overlay_control::first_names;
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_forwarder::sibling::SiblingConnection;
 use overlay_forwarder::succession::{make_sessions, receive_from_predecessor};
+use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 use overlay_wire::release::{OLDEST_RELEASE, UPGRADE_STEP, is_too_old};
 use tokio::task::spawn_blocking;
@@ -165,6 +167,21 @@ pub(super) fn check_release(software: &str) -> Result<(), ApiError> {
     }
     let why = format!("it runs {software}, and a take-over needs {OLDEST_RELEASE} or later");
     Err(ApiError::new(Code::Unsupported, "this host cannot be upgraded while it runs", why, UPGRADE_STEP))
+}
+
+/// Refuses to cut off a member that the predecessor reaches, and whose release is too old for this one.
+pub(crate) fn check_members(members: &[MemberView], reached: &[HostId]) -> Result<(), ApiError> {
+    let too_old = members.iter().filter(|member| member.refused_release.is_some() && reached.contains(&member.host));
+    let names = first_names(too_old.map(|member| &member.name));
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::Unsupported,
+        format!("the upgrade would cut this host off from {names}"),
+        format!("a release before {OLDEST_RELEASE} runs there"),
+        format!("first, on {names}, {UPGRADE_STEP}"),
+    ))
 }
 
 /// Tells the predecessor why this daemon cannot take over, so that its `status` shows it.

@@ -100,7 +100,7 @@ impl ServiceCache {
         let TableSources { peers, store, .. } = sources;
         let mut heard = BTreeMap::new();
         let mut cache = std::mem::take(&mut self.0);
-        for peer in peers.values() {
+        for peer in peers.values().filter(|peer| peer.refused_release.is_none()) {
             let of_kind = |kind| store.of_kind(peer.host, kind);
             let records = || of_kind(RecordKind::SERVICES).chain(of_kind(RecordKind::ZONE));
             let all = records().chain(of_kind(RecordKind::MORE_TAGS));

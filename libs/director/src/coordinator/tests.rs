@@ -497,9 +497,9 @@ fn saved_proxies_count_as_running_before_the_members_are_heard() {
 
 #[test]
 fn name_that_expired_during_a_restart_causes_no_plans_before_the_members_are_heard() {
-    let sites = r#"{"definitions": [], "beside": {"holders": {"a.test":
+    let sites = r#"{"holders": {"a.test":
         {"service": "web", "speaks_http2": false, "is_witnessed": true, "is_contested": false, "gone_ms": 1}
-    }}}"#;
+    }}"#;
     let mut driver = Driver::load(serde_json::from_str(sites).unwrap(), SavedMesh::default());
     driver.run_for(4 * SECOND);
 

@@ -205,7 +205,9 @@ impl Gossip {
             self.transport.accept_former_box_key(saved.host, their_box, now);
         }
         let has_lower_id = self.local.host < saved.host;
-        let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
+        // The predecessor may have reached a member that is too old for this release. Without a channel, nothing would mark it down.
+        let peer = self.transport.peers.get_mut(&saved.host);
+        let Some(peer) = peer.filter(|peer| peer.refused_release.is_none()) else { return };
         // Its next probe verifies a suspect again.
         peer.state = if saved.state == MemberState::Suspect { MemberState::Up } else { saved.state };
         (peer.since, peer.down_reason) = (before(now, saved.in_state_for), saved.down_reason);

@@ -52,6 +52,19 @@ fn member_before_the_oldest_release_gets_no_channel_or_route_until_it_is_upgrade
 }
 
 #[test]
+fn member_that_only_the_predecessor_accepted_is_not_up_after_a_take_over() {
+    let mut sim = settled();
+    run_release(&mut sim, OLD, "0.5.0");
+    sim.run_for(5 * SECOND);
+    let old = sim.id(OLD);
+    sim.nodes[0].gossip.transport.peers.get_mut(&old).unwrap().state = MemberState::Up;
+
+    sim.take_over(0, vec![member(1), member(2)], |_, _| {});
+    sim.run_for(30 * SECOND);
+    assert!(!sim.state(OLD, 0).is_reachable() && sim.state(1, 0).is_reachable());
+}
+
+#[test]
 fn host_record_has_every_bit_that_0_6_expects() {
     let sim = settled();
     let record = sim.nodes[1].gossip.member(sim.id(0)).unwrap().host_record.unwrap();
