@@ -106,11 +106,15 @@ pub(crate) fn run(directory: &Arc<StateDir>, host: &MigratingHost, now_ms: u64) 
 
     TwoSlotFile::stage(directory, definitions::FILE, definitions::VERSION, &store.encode(&host.cluster))?;
     TwoSlotFile::stage_removal(directory, EDGE_FILE);
-    if let Some(old) = old_sites {
-        TwoSlotFile::stage(directory, sites::FILE, sites::VERSION, Value::from(old.checkpoint).to_string().as_bytes())?;
-    }
-    if let Some(old) = old_services {
-        TwoSlotFile::stage(directory, registry::FILE, registry::VERSION, old.converted().to_string().as_bytes())?;
+    // An absent file is staged too, because its first write must also wait for a take-over's commit.
+    let new_sites = old_sites.map(|old| Value::from(old.checkpoint));
+    let new_services = old_services.map(OldServices::converted);
+    for (name, version, converted) in
+        [(sites::FILE, sites::VERSION, new_sites), (registry::FILE, registry::VERSION, new_services)]
+    {
+        if converted.is_some() || TwoSlotFile::peek(directory, name, version)?.is_none() {
+            TwoSlotFile::stage(directory, name, version, converted.unwrap_or(json!({})).to_string().as_bytes())?;
+        }
     }
 
     // The task that saves the definitions tries again, and reports a failure that lasts.

@@ -2,16 +2,16 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_config::ServicesConfig;
 use overlay_routing::policy::ClusterPolicy;
 use overlay_services::Catalogue;
-use overlay_wire::service::ServiceDefinition;
+use overlay_wire::service::{Registration, ServiceDefinition};
 use tempfile::TempDir;
 
 use super::*;
-use crate::discovery::services::ServiceRegistry;
+use crate::discovery::services::{RegistrationSource, ServiceRegistry, UnnamedChecks};
 use crate::health::events::EventLog;
 use crate::sites::SiteState;
 use crate::state::definitions::DefinitionState;
@@ -209,6 +209,31 @@ fn old_file_is_not_replaced_before_its_definitions_are_on_disk() {
     fs::remove_dir(obstacle).unwrap();
     save().unwrap();
     assert_eq!(DefinitionState::open(&recorded.directory(), recorded.host.cluster).unwrap().current(), whole);
+}
+
+#[test]
+fn held_files_stay_off_the_disk_and_a_registration_waits_for_them() {
+    let recorded = Recorded::copy(&Path::new(FIXTURES).join("772f268/h1"));
+    let files = recorded.files();
+    let directory = recorded.directory();
+    directory.hold_staged();
+    run(&directory, &recorded.host, NOW_MS).unwrap();
+
+    let held = registry(&directory);
+    held.apply(&ServicesConfig::default(), &Catalogue::default(), NOW_MS).unwrap();
+    TwoSlotFile::open(&directory, sites::FILE, sites::VERSION).unwrap().0.store(b"{}").unwrap();
+    std::thread::scope(|scope| {
+        let instance = Registration::new("late", [10, 42, 0, 9].into(), 80);
+        let registering = scope.spawn(|| held.register(instance, RegistrationSource::Cli, UnnamedChecks::Go));
+        std::thread::sleep(Duration::from_millis(100));
+        let has_waited = !registering.is_finished() && recorded.files() == files;
+
+        directory.release_staged();
+        assert!(registering.join().unwrap().unwrap() && has_waited);
+    });
+
+    assert_eq!(registry(&recorded.directory()).registrations().len(), 1);
+    assert!(recorded.start().1.all().any(|entry| entry.key().name == "web"));
 }
 
 #[test]

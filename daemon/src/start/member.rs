@@ -66,7 +66,7 @@ pub(super) async fn serve(process: &mut ProcessState, config: Config) -> Result<
         let Some(probation) = probation else { return Ok(()) };
         let members = inherited_run.map_or_else(|| probation.reached.clone(), |inherited_run| inherited_run.reached());
         probation.reach(&members, &parts.peer_table, &parts.gossip_view).await?;
-        probation.prove().await;
+        probation.prove_member(parts.member_state.store.directory(), &parts.definitions);
         // If this fails, the next run's records are corrected when they come back from the members.
         let _ = first_version.map(|version| save_boot_epoch(&parts.settings.config.load().paths.state_dir, version));
         Ok(())

@@ -92,7 +92,7 @@ pub(crate) async fn serve(process: &mut ProcessState, failure: Option<ApiError>)
         started: SystemTime::now(),
     });
     if let Some(probation) = process.begin_probation(Default::default())? {
-        tokio::spawn(async move { probation.prove().await });
+        tokio::spawn(async move { probation.prove_standby().await });
     }
     let (stop, stopped) = watch::channel(ShutdownMode::NotRequested);
     let mut successor = None;

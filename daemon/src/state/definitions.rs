@@ -75,6 +75,11 @@ impl DefinitionState {
         self.latest.borrow().definitions.clone()
     }
 
+    /// Has the saver look at the files again.
+    pub(crate) fn wake_saver(&self) {
+        self.latest.send_modify(|_| {});
+    }
+
     pub(crate) async fn lock_file(&self) -> FileLock {
         FileLock(Arc::clone(&self.file).lock_owned().await)
     }
@@ -98,13 +103,16 @@ impl FileLock {
 
 impl DefinitionFiles {
     fn write(&mut self, definitions: Definitions) -> Result<(), StateFileError> {
-        // The definitions may be those of a migration that has not reached the disk yet.
-        self.directory.write_staged()?;
-
         let is_saved = self
             .contents
             .take()
             .is_some_and(|saved| saved == definitions || saved.is_empty() && definitions.is_empty());
+        if !is_saved {
+            self.directory.await_release();
+        }
+        // The definitions may be those of a migration that has not reached the disk yet.
+        self.directory.write_staged()?;
+
         if !is_saved && let Some(slots) = &mut self.slots {
             slots.store(&definitions.encode(&self.cluster))?;
 

@@ -5,6 +5,7 @@
 //!
 //! The migration *stages* its files: they are read as if they were written, and go to disk in their order before any of them changes
 //! again. So a host also runs on migrated state while its disk is full, or while its predecessor may still need the old files.
+//! In the latter case the staged files are *held*: changes to them stay in memory too.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_config::durable::{self, FileReplacement};
 use overlay_control::{ApiError, Code};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use zeroize::Zeroizing;
 
@@ -133,7 +134,14 @@ fn recovery_advice(path: &Path) -> &'static str {
 pub(crate) struct StateDir {
     fd: OwnedFd,
     path: PathBuf,
-    staged: Mutex<VecDeque<StagedFile>>,
+    staged: Mutex<StagedFiles>,
+    released: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct StagedFiles {
+    files: VecDeque<StagedFile>,
+    is_held: bool,
 }
 
 /// A file that is not on disk yet.
@@ -163,7 +171,7 @@ impl StateDir {
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = rustix::fs::open(&target, flags, Mode::empty()).map_err(|error| failed(error.into()))?;
-        let directory = Self { fd, path: path.to_owned(), staged: Mutex::default() };
+        let directory = Self { fd, path: path.to_owned(), staged: Mutex::default(), released: Condvar::new() };
         let file = File::from(directory.fd.try_clone().map_err(directory.io(""))?);
         let metadata = file.metadata().map_err(directory.io(""))?;
         check_owner(&target, &metadata)?;
@@ -191,7 +199,7 @@ impl StateDir {
     /// # Errors
     /// When it cannot be read, is a link or no regular file, is too large, or is not the daemon's own.
     pub(crate) fn read(&self, name: &str, most: u64) -> Result<Option<Zeroizing<Vec<u8>>>, StateFileError> {
-        if let Some(staged) = self.staged.lock().iter().find(|staged| staged.name == name) {
+        if let Some(staged) = self.staged.lock().files.iter().find(|staged| staged.name == name) {
             return Ok(staged.bytes.clone());
         }
 
@@ -220,6 +228,12 @@ impl StateDir {
     /// # Errors
     /// When it cannot be written; the old file is still in place then, unless only the last fsync failed.
     pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+        if let StagedFiles { files, is_held: true } = &mut *self.staged.lock()
+            && let Some(staged) = files.iter_mut().find(|staged| staged.name == name)
+        {
+            staged.bytes = Some(Zeroizing::new(bytes.to_vec()));
+            return Ok(());
+        }
         self.replace_with(name, |file| file.write_all(bytes))
     }
 
@@ -232,7 +246,7 @@ impl StateDir {
         name: &str,
         fill: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), StateFileError> {
-        if self.staged.lock().iter().any(|staged| staged.name == name) {
+        if self.staged.lock().files.iter().any(|staged| staged.name == name) {
             self.write_staged()?;
         }
         self.write(name, fill)
@@ -240,16 +254,33 @@ impl StateDir {
 
     /// Stages a file's new contents, or its removal.
     pub(super) fn stage(&self, name: String, bytes: Option<Zeroizing<Vec<u8>>>) {
-        self.staged.lock().push_back(StagedFile { name, bytes });
+        self.staged.lock().files.push_back(StagedFile { name, bytes });
     }
 
-    /// Writes the staged files in their order.
+    /// Keeps the staged files off the disk until [`Self::release_staged`].
+    pub(crate) fn hold_staged(&self) {
+        self.staged.lock().is_held = true;
+    }
+
+    pub(crate) fn release_staged(&self) {
+        self.staged.lock().is_held = false;
+        self.released.notify_all();
+    }
+
+    /// Blocks while staged files are held. Call it before a change to one that will be acknowledged.
+    pub(crate) fn await_release(&self) {
+        self.released.wait_while(&mut self.staged.lock(), |staged| staged.is_held);
+    }
+
+    /// Writes the staged files in their order, unless they are held.
     ///
     /// # Errors
     /// When one cannot be written. It stays staged, with all that follow it.
     pub(crate) fn write_staged(&self) -> Result<(), StateFileError> {
         let mut staged = self.staged.lock();
-        while let Some(StagedFile { name, bytes }) = staged.front() {
+        while !staged.is_held
+            && let Some(StagedFile { name, bytes }) = staged.files.front()
+        {
             match bytes {
                 Some(bytes) => self.write(name, |file| file.write_all(bytes))?,
                 None if durable::are_writes_forbidden() => {
@@ -257,7 +288,7 @@ impl StateDir {
                 }
                 None => self.unlink(name)?,
             }
-            staged.pop_front();
+            staged.files.pop_front();
         }
         Ok(())
     }
@@ -278,7 +309,7 @@ impl StateDir {
     /// # Errors
     /// When the system refuses.
     pub(crate) fn remove(&self, name: &str) -> Result<(), StateFileError> {
-        self.staged.lock().retain(|staged| staged.name != name);
+        self.staged.lock().files.retain(|staged| staged.name != name);
         self.unlink(name)
     }
 

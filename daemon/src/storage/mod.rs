@@ -10,8 +10,8 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
-/// The generation of all state files' formats. Raise it with the version of any of them: a successor then writes nothing while its
-/// predecessor, which could not read that, may still have to take the host back.
+/// The generation of all state files' formats. Raise it with the version of any of them: a successor then holds the migrated files
+/// while its predecessor, which could not read them, may still have to take the host back.
 pub(crate) const STATE_FORMATS: u16 = 2;
 /// The file with the last endpoints of this host's devices.
 pub(crate) const DEVICE_CONTACTS: &str = "devices.json";

@@ -15,11 +15,13 @@ use tokio::sync::watch;
 
 use super::link::{HandOverError, HandOverLink};
 use super::message::HandOverMessage;
-use super::successor::{ReceivedOffer, unreached_members_error};
+use super::successor::{ReceivedOffer, check_members, unreached_members_error};
 use crate::process::descriptors::DescriptorStore;
 use crate::process::signals::IS_MAIN_PROCESS;
 use crate::process::upgrades::{Upgrades, failure};
+use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
+use crate::storage::StateDir;
 
 /// How long a predecessor watches its successor.
 pub(super) const PROBATION: Duration = Duration::from_secs(10);
@@ -128,6 +130,7 @@ impl Probation {
         let deadline = Instant::now() + within;
         loop {
             let view = view.view.load_full();
+            check_members(&view.members, members)?;
             // A verdict of "down" has had other members' probes behind it only if some are up.
             let has_witnesses = view.members.iter().any(|member| member.state == MemberState::Up);
             let is_missed = |member: &&MemberView| {
@@ -149,13 +152,34 @@ impl Probation {
         }
     }
 
-    /// Tells the predecessor that all members are reached, and waits until this daemon may write state.
-    pub(crate) async fn prove(&self) {
-        // If the predecessor is gone, the probation's thread commits.
-        let _ = self.link.send(&HandOverMessage::Proven);
+    /// Tells the predecessor that all members are reached, and allows writes. The migrated files are held until the commit, because
+    /// a predecessor that takes the host back could not read them.
+    pub(crate) fn prove_member(self: &Arc<Self>, directory: &Arc<StateDir>, definitions: &Arc<DefinitionState>) {
+        if self.has_newer_formats {
+            directory.hold_staged();
+            let (probation, directory, definitions) =
+                (Arc::clone(self), Arc::clone(directory), Arc::clone(definitions));
+            tokio::spawn(async move {
+                probation.committed().await;
+                directory.release_staged();
+                definitions.wake_saver();
+            });
+        }
+        self.send_proof();
+        durable::allow_writes();
+    }
+
+    /// The same in standby. With newer formats it allows no write before the commit, because a join would create such files.
+    pub(crate) async fn prove_standby(&self) {
+        self.send_proof();
         if self.has_newer_formats {
             self.committed().await;
         }
         durable::allow_writes();
+    }
+
+    fn send_proof(&self) {
+        // If the predecessor is gone, the probation's thread commits.
+        let _ = self.link.send(&HandOverMessage::Proven);
     }
 }

@@ -123,6 +123,7 @@ struct RegistryState {
 #[derive(Debug)]
 pub(crate) struct ServiceRegistry {
     state: Mutex<RegistryState>,
+    directory: Arc<StateDir>,
     file: Mutex<TwoSlotFile>,
     /// Whether something changed that is not on disk.
     is_unsaved: AtomicBool,
@@ -151,6 +152,7 @@ impl ServiceRegistry {
         let changed = watch::Sender::new(0);
         Ok(Self {
             state: Mutex::new(state),
+            directory: Arc::clone(directory),
             file: Mutex::new(file),
             is_unsaved: AtomicBool::new(false),
             changed,
@@ -189,6 +191,8 @@ impl ServiceRegistry {
         change: impl FnOnce(&mut RegistryState) -> Result<T, RegistryError>,
         write: impl FnOnce(&mut TwoSlotFile, &SavedRegistry) -> Result<(), StateFileError>,
     ) -> Result<T, RegistryError> {
+        self.directory.await_release();
+
         // The file lock serialises changes. The state is unlocked during the write, because gossip reads it constantly.
         let mut file = self.file.lock();
         let mut state = self.state.lock();

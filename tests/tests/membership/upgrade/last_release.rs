@@ -2,15 +2,22 @@
 
 mod mixed;
 
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
-use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, Lab, older, wait_for};
 use overlay_tests::restart::Relay;
 use overlay_tests::sites::Backend;
 use overlay_tests::{Certified, can_use, lab_name};
 
 use super::checks::{NO_SITE, SERVED, await_output, await_verdict, ctl};
-use super::fixture::{STATE, await_migrated, slot_versions, state_files};
+use super::fixture::{STATE, await_migrated, is_migrated, slot_versions, state_files};
+
+/// A time after the switch at which the probation of ten seconds certainly lasts.
+const WITHIN_PROBATION: Duration = Duration::from_secs(7);
 
 /// Two hosts of the last release. h2 has a proxy, a site, a claimed name, and the guard of a container that has stopped.
 struct Sites {
@@ -98,18 +105,18 @@ fn state_is_migrated_only_after_the_commit_and_the_last_release_then_refuses_it(
     lab.install("h2", Binaries::for_tests()?)?;
     let mut successor = lab.spawn_successor("h2", &[])?;
     wait_for("the switch", MAX_WAIT, || has_logged(lab, "this daemon carries the packets").then_some(()))?;
-    let (on_probation, versions_on_probation) = (state_files(&state)?, slot_versions(&state));
-    assert_eq!(versions_on_probation, versions);
-    let mut samples = 0;
-    let (is_unchanged, _) = wait_for("the commit", MAX_WAIT, || {
-        let is_unchanged = state_files(&state).is_ok_and(|files| files == on_probation);
-        if has_logged(lab, "has taken over") {
-            return Some(true);
-        }
-        samples += 1;
-        (!is_unchanged).then_some(false)
-    })?;
-    ensure!(is_unchanged && samples > 1, "a state file has changed before the commit, at sample {samples}");
+    let switched = Instant::now();
+    let on_probation = migrated_files(&state)?;
+    assert_eq!(slot_versions(&state), versions);
+
+    // Requests are served meanwhile. Only a change to a migrated file waits for the commit.
+    sites.assert_served()?;
+    let is_unchanged = migrated_files(&state)? == on_probation;
+    if timing::in_time("requests during the probation", WITHIN_PROBATION, switched.elapsed()) {
+        ensure!(is_unchanged, "a migrated file has changed before the commit");
+    }
+    ctl(lab, "h2", "instance add late 10.42.1.9:80 --id late")?;
+    ensure!(is_migrated(&state), "a registration was acknowledged before it was on disk");
 
     lab.await_successor("h2", &mut successor)?;
     lab.adopt_successor("h2", successor)?;
@@ -133,4 +140,12 @@ fn state_is_migrated_only_after_the_commit_and_the_last_release_then_refuses_it(
 
 fn has_logged(lab: &Lab, words: &str) -> bool {
     lab.log("h2").is_ok_and(|log| log.contains(words))
+}
+
+/// The contents of the files that the migration rewrites or removes.
+fn migrated_files(state: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let names = slot_versions(state);
+    let mut files = state_files(state)?;
+    files.retain(|path, _| path.to_str().is_some_and(|name| names.contains_key(name)));
+    Ok(files)
 }
