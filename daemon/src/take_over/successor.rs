@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_control::api::TakeOver;
-use overlay_control::first_names;
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::TunnelPeerKind;
