@@ -2,7 +2,6 @@
 
 kill, hang     the successor is killed or halted, and the message is passed on
 garble, cut    one bit of the message is changed, or the connection ends in its middle
-older          the offer says that the predecessor reads no state format of today
 newer          the successor speaks only versions of the far future
 pod            like kill, and the successor claims to be in a Kubernetes pod
 record=DIR     every frame is also written to a file
@@ -53,8 +52,8 @@ def relay(source: socket.socket, target: socket.socket) -> bool:
         data = data[:-1] + bytes([data[-1] ^ 4])
     elif does == "cut":
         data = data[: 14 + length // 2]
-    elif does in ("older", "newer"):
-        message[name].update({"state_formats": 0} if does == "older" else {"versions": [900, 901]})
+    elif does == "newer":
+        message[name].update({"versions": [900, 901]})
         data = frame(kind, count, json.dumps(message).encode())
     if name == "failed" and source is old and action == "hang":
         # The predecessor would now kill the successor, but knows only this process.

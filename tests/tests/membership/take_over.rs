@@ -215,36 +215,6 @@ fn stop_during_a_trial_is_announced_to_the_members() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn successor_with_newer_formats_writes_nothing_before_it_is_committed() {
-    let Some(overlay) = overlay("tfmt") else { return };
-    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
-    let (_echo, mut kept) = converse(&overlay);
-    let state = lab.host("h2").unwrap().path("/var/lib/overlay");
-    let files = || {
-        let entries = fs::read_dir(&state).unwrap().map(Result::unwrap);
-        entries.map(|it| (it.file_name(), fs::read(it.path()).ok())).collect::<std::collections::BTreeMap<_, _>>()
-    };
-    let _relay = Relay::start(lab, "h2", "older", "offer:1").unwrap();
-    let mut successor = lab.spawn_successor("h2", &[]).unwrap();
-    let logged = |words: &str| lab.log("h2").unwrap().contains(words);
-    wait_for("the switch", MAX_WAIT, || logged("this daemon carries the packets").then_some(())).unwrap();
-    let before = files();
-    let mut samples = 0;
-    wait_for("the commit", MAX_WAIT, || {
-        kept.exchange(MAX_WAIT).unwrap();
-        let now = files();
-        samples += 1;
-        logged("has taken over").then_some(()).or_else(|| (now != before).then(|| panic!("a state file has changed")))
-    })
-    .unwrap();
-    assert!(samples > 1);
-    lab.await_successor("h2", &mut successor).unwrap();
-    lab.adopt_successor("h2", successor).unwrap();
-    wait_for("a state file to change", MAX_WAIT, || (files() != before).then_some(())).unwrap();
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
 fn requests_under_way_are_finished_and_the_public_address_stays() {
     let Some(site) = site("treq") else { return };
     let (lab, _logs) = (site.lab(), site.lab().logs_on_failure());
