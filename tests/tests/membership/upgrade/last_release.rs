@@ -130,7 +130,9 @@ fn state_is_migrated_only_after_the_commit_and_the_last_release_then_refuses_it(
     let said = String::from_utf8_lossy(&refusal.stderr);
     ensure!(!refusal.status.success() && said.contains("STATE_NEWER"), "{said}");
     let now = state_files(&state)?;
-    let changed: Vec<_> = now.keys().chain(migrated.keys()).filter(|it| now.get(*it) != migrated.get(*it)).collect();
+    // Every start counts itself before it reads the state.
+    let names = now.keys().chain(migrated.keys()).filter(|it| !it.ends_with("boot-epoch"));
+    let changed: Vec<_> = names.filter(|it| now.get(*it) != migrated.get(*it)).collect();
     ensure!(changed.is_empty(), "the refused start has changed {changed:?}");
 
     lab.install("h2", Binaries::for_tests()?)?;
