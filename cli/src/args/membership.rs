@@ -65,7 +65,7 @@ pub(crate) struct InitArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InviteArgs {
-    /// How many hosts the token admits: at most 1024, or a million with --ephemeral.
+    /// How many hosts the token admits: at most 1024, or a million short-lived ones.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) uses: u32,
     /// Make the hosts short-lived: one that stays silent for this long, as in 10m, is removed, and its subnet is free again.
