@@ -121,6 +121,16 @@ fn join_without_packets_names_one_cause_and_its_remedy() {
 }
 
 #[test]
+fn join_to_hosts_that_are_too_old_blames_no_firewall() {
+    let text = silent_join(&["peer-udp"], |status| {
+        let problem = &mut status.peers[0].problems[0];
+        problem.code = "MEMBER_TOO_OLD".to_owned();
+        problem.next = "upgrade h3".to_owned();
+    });
+    assert!(text.ends_with("next: upgrade h3\n") && !text.contains("UDP"), "{text}");
+}
+
+#[test]
 fn join_with_the_subnet_of_another_member_says_so() {
     let held = |status: &mut Status| status.peers[0].subnets.clone_from(&status.host.prefixes);
     let claimed = |status: &mut Status| {

@@ -52,6 +52,9 @@ fn cause(context: &mut Context<'_>, status: &Status) -> Option<LikelyCause> {
     duplicate_subnet(status, &refused).or_else(|| fatal.map(LikelyCause::from)).or_else(|| {
         // A peer that gossip can reach is running, so its answers are more informative.
         let peer = status.peers.iter().min_by_key(|peer| (peer.control != ControlState::Up, peer.id.is_none()))?;
+        if let Some(refusal) = peer.problems.iter().find(|it| it.code == ProblemCode::MemberTooOld.name()) {
+            return Some(refusal.into());
+        }
         let found = likeliest(ask_doctor(context, &peer.name), status.host.listen_port);
         found.or_else(|| peer.problems.first().map(LikelyCause::from))
     })

@@ -56,6 +56,8 @@ pub(crate) enum NoPathCause {
     Path,
     /// Nothing answers.
     Silence,
+    /// This host refuses its release.
+    TooOld,
 }
 
 /// The result of probing the peer's UDP port.
@@ -177,7 +179,7 @@ fn udp(peer_findings: &PeerFindings) -> DoctorCheck {
     let port = peer_findings.endpoint.map_or(0, |endpoint| endpoint.port());
     // A refusal proves that the address is reachable.
     let says_all = |no: &&NoPath| match no.cause {
-        NoPathCause::NoUdp | NoPathCause::Nats | NoPathCause::Families => true,
+        NoPathCause::NoUdp | NoPathCause::Nats | NoPathCause::Families | NoPathCause::TooOld => true,
         NoPathCause::Elsewhere => peer_findings.udp != Some(UdpProbeResult::Refused),
         NoPathCause::Path => peer_findings.udp == Some(UdpProbeResult::Silent { heard: false }),
         NoPathCause::Silence => false,

@@ -109,14 +109,17 @@ impl PeerProber {
         let entry = config.members.iter().find(|own| own.name == status.name);
         let asked_of_it = entry.and_then(|own| own.encapsulation).unwrap_or(config.overlay.encapsulation);
         let configured = member.map(|_| asked_of_it);
+        let lacks_path = |it: &&MemberView| {
+            !matches!(it.state, MemberState::Up | MemberState::Suspect)
+                || it.bypass.is_some()
+                || it.refused_release.is_some()
+        };
         let asked = PeerFindings {
             peer: status.name.clone(),
             endpoint,
             bypass: status.no_direct_path.as_ref().and_then(|_| status.describe_path()),
-            no_path: (view
-                .as_ref()
-                .filter(|it| !matches!(it.state, MemberState::Up | MemberState::Suspect) || it.bypass.is_some()))
-            .map(|view| indirect_paths::no_direct_path(&self.gossip_view, &config, view)),
+            no_path: (view.as_ref().filter(lacks_path))
+                .map(|view| indirect_paths::no_direct_path(&self.gossip_view, &config, view)),
             udp,
             data: targets.iter().zip(&data).map(carried).collect(),
             plain_unused: configured.filter(|kind| !kind.is_encrypted() && status.encapsulation.is_encrypted()),

@@ -22,6 +22,9 @@ pub(crate) fn relay_of<'a>(view: &'a ClusterView, member: &MemberView) -> Option
 
 /// Says why there is no direct path to a member, and what would give one.
 pub(crate) fn no_direct_path(gossip_view: &GossipView, config: &Config, member: &MemberView) -> NoPath {
+    if let Some(refusal) = no_path::too_old(member) {
+        return refusal;
+    }
     let (view, name, port) = (gossip_view.view.load(), &member.name, config.overlay.listen_port);
     let is_stream = |it: &MemberView| matches!(it.bypass, Some(IndirectPath::Stream(_)));
     let is_direct = |it: &MemberView| it.state.is_reachable() && it.bypass.is_none();

@@ -8,6 +8,7 @@ use overlay_control::api::Problem;
 use overlay_director::HostKind;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::gossip::body::FEATURE_NAT;
+use overlay_wire::release::UPGRADE_STEP;
 
 use crate::health::doctor::{NoPath, NoPathCause};
 
@@ -36,6 +37,16 @@ impl OwnSide {
 fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
     let theirs = member.host_record.as_ref().is_some_and(|record| record.features & FEATURE_NAT != 0);
     theirs && own == OwnSide::BehindNat
+}
+
+/// Explains the refusal of a member's release, if there is one.
+pub(crate) fn too_old(member: &MemberView) -> Option<NoPath> {
+    let (name, release) = (&member.name, member.refused_release.as_ref()?);
+    Some(NoPath {
+        why: format!("{name} runs {release}, so this host exchanges nothing with it"),
+        next: format!("on {name}, {UPGRADE_STEP}"),
+        cause: NoPathCause::TooOld,
+    })
 }
 
 /// Explains why a member does not answer, and what to do about it. `addresses` are this host's own. `is_elsewhere`

@@ -6,11 +6,11 @@ use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{DownReason, MemberAuthority, MemberState, MemberView};
-use overlay_wire::release::{OLDEST_RELEASE, UPGRADE_STEP};
+use overlay_wire::release::OLDEST_RELEASE;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use crate::health::doctor::NoPath;
-use crate::requests::peers::indirect_paths;
+use crate::requests::peers::{indirect_paths, no_path};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::DaemonSettings;
@@ -31,12 +31,12 @@ pub(crate) fn of_member(
     asked: Encapsulation,
     here: LocalContext<'_>,
 ) -> Vec<Problem> {
-    if let Some(release) = &member.refused_release {
+    if let Some(refusal) = no_path::too_old(member) {
         return vec![Problem {
             code: ProblemCode::MemberTooOld.into(),
-            what: format!("{} runs {release}, so this host exchanges nothing with it", member.name),
+            what: refusal.why,
             why: format!("a release before {OLDEST_RELEASE} would miss rules and guards"),
-            next: format!("on {}, {UPGRADE_STEP}", member.name),
+            next: refusal.next,
         }];
     }
 

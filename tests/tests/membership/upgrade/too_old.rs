@@ -31,8 +31,10 @@ fn member_before_0_6_is_named_until_it_is_upgraded() -> Result<()> {
         let problems = lab.ctl_ok("h1", &["status", "--problems"]).ok()?;
         (problems.contains("MEMBER_TOO_OLD") && !has_subnet()).then_some(problems)
     })?;
+    let findings = String::from_utf8(lab.ctl("h1", &["--json", "doctor", "--peer", "h2"])?.stdout)?;
     for words in ["h2 runs 0.5.0+549722eac2", "on h2, stop overlayd, install this release, and reboot"] {
         ensure!(problems.contains(words), "{problems}");
+        ensure!(findings.contains(words), "{findings}");
     }
     ensure!(!problems.contains("MEMBER_DOWN"), "{problems}");
 
