@@ -3,7 +3,6 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::{DecidedBy, EndClass};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::lease::Lease;
 use overlay_wire::gossip::TracedPacket;
@@ -80,7 +79,7 @@ impl PacketTracer {
             );
         }
         if is_to_host && let Some(target) = self.published_target(&tuple_of(packet)).await {
-            return self.through_port(packet, sender, target).await;
+            return self.through_port(packet, target).await;
         }
 
         let is_outside_overlay = self.is_outside_overlay(packet.dst);
@@ -112,7 +111,7 @@ impl PacketTracer {
             return self.through_service(packet, sender, &destination);
         }
         if let Some(target) = self.published_target(&tuple_of(packet)).await.filter(|_| is_to_host) {
-            return self.through_port(packet, sender, target).await;
+            return self.through_port(packet, target).await;
         }
 
         let step = self.own_step("route", TraceOutcome::Pass, BY_OWN_ROUTES.to_owned());
@@ -141,12 +140,7 @@ impl PacketTracer {
         })
     }
 
-    async fn through_port(
-        &self,
-        packet: &TracedPacket,
-        sender: SenderKind,
-        target: SocketAddr,
-    ) -> Option<ArrivalSteps> {
+    async fn through_port(&self, packet: &TracedPacket, target: SocketAddr) -> Option<ArrivalSteps> {
         let called = tuple_of(packet);
         let outcome = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
@@ -163,15 +157,8 @@ impl PacketTracer {
         let text = format!("the port is published, and leads to {target}, which sees {src}");
         let step = self.own_step("published", TraceOutcome::Pass, text);
 
-        // No default closes a published port to the host itself.
         let translated = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
-        let tuple = tuple_of(&translated);
-        let decision = tables.policy.decide(&tuple, EndClass::Host, EndClass::Member);
-        let is_exempt = sender == SenderKind::Host
-            && is_local
-            && !decision.allows()
-            && matches!(decision.by, DecidedBy::Default(_));
-        Some(ArrivalSteps::of(step, (!is_exempt).then_some(translated)))
+        Some(ArrivalSteps::of(step, Some(translated)))
     }
 
     /// The host's own packet to a service's public address, where this host could announce that.

@@ -30,6 +30,8 @@ pub enum DefaultReason {
     Deny,
     /// The host's owner published the port, and no rule says otherwise.
     Published,
+    /// The port is published, but the default is `deny`.
+    PublishedClosed,
     /// A program of the host registered an instance at the port, and no rule says otherwise.
     Served,
     /// The two ends are in different networks.
@@ -75,6 +77,7 @@ impl fmt::Display for DefaultReason {
             Self::ForeignPeer => "default members: the destination is a foreign peer",
             Self::Deny => "default deny: no rule allows it",
             Self::Published => "the port is published on this host",
+            Self::PublishedClosed => "default deny: the port is published, but no rule allows this caller",
             Self::Served => "a program of this host has registered an instance at the port",
             Self::Proxy => "a proxy serves sites at the port",
             Self::Apart => "the two ends are in different networks, and no rule lets them talk",

@@ -560,9 +560,7 @@ impl CompiledPolicy {
         age: FlowAge,
     ) -> FilterDecision {
         let mut decision = self.decide_connection(tuple, ends, labels, age);
-        if ends.1 == EndClass::Host
-            && self.published_closed_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule))
-        {
+        if ends.1 == EndClass::Host && Some(decision) == self.published_closed_refusal() {
             decision = self.decision_by_target(tuple, ends.0, labels).unwrap_or(decision);
         }
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
@@ -667,9 +665,9 @@ impl CompiledPolicy {
         open.map_or_else(|| decision_of(None), |(unknown, _)| unknown)
     }
 
-    /// The refusal by the line `published closed`, if the policy has it.
+    /// The refusal of a call to a published port that no rule matches, if such a call needs a rule.
     fn published_closed_refusal(&self) -> Option<FilterDecision> {
-        self.published_closed_rule.map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) })
+        published::refusal_without_rule(self.published_closed_rule, self.set.default)
     }
 
     fn action(&self, rule: u32) -> FilterAction {

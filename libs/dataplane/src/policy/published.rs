@@ -1,4 +1,5 @@
-//! Ports that the host's owner has published: open to the outside where no rule says otherwise.
+//! Ports that the host's owner has published. Unless the policy has `default deny` or `published closed`, they are open to everybody
+//! whom no rule refuses.
 //! A port's *target* is the container address and port to which it leads.
 //!
 //! The kernel has translated such a packet before it comes here, so its destination is the container. A packet from
@@ -10,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::policy::FilterAction;
+use overlay_wire::policy::{DefaultPolicy, FilterAction};
 
 use super::pod_policy::FlowAge;
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse};
@@ -120,6 +121,12 @@ impl FromIterator<Self> for PublishedPortTable {
     }
 }
 
+/// The refusal of a call to a published port that no rule matches. `line` is the index of the line `published closed`.
+pub(super) fn refusal_without_rule(line: Option<u32>, default: DefaultPolicy) -> Option<FilterDecision> {
+    let by_default = (default == DefaultPolicy::Deny).then_some(DecidedBy::Default(DefaultReason::PublishedClosed));
+    line.map(DecidedBy::Rule).or(by_default).map(|by| FilterDecision { action: FilterAction::Deny, by })
+}
+
 impl CompiledPolicy {
     /// The decision on a flow to a published port that no rule matches. `None` leaves it to the default.
     pub(super) fn decide_published(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> Option<FilterDecision> {
@@ -128,17 +135,13 @@ impl CompiledPolicy {
         }
 
         let is_exposed = self.published.exposed.binary_search(&(tuple.protocol, tuple.dst, tuple.dst_port)).is_ok();
-        // The kernel has judged the clients behind an SNAT address. On a node, Services lead to the same targets.
-        let is_exempt =
-            is_exposed || from == EndClass::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
-        match self.published_closed_rule.filter(|_| !is_exempt) {
-            None => {
-                Some(FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Published) })
-            }
-            // Such a network may call the container's own address, which looks the same.
-            Some(_) if (from, to) == (EndClass::Behind, EndClass::Member) => None,
-            Some(rule) => Some(FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }),
-        }
+        // On a node, Services lead to the same targets, and only `default deny` closes those.
+        let is_open_anyway = self.set.default != DefaultPolicy::Deny && (from == EndClass::Host || self.node.is_some());
+        // The kernel has judged the clients behind an SNAT address.
+        let is_exempt = is_exposed || is_open_anyway || self.published.is_snat_address(tuple.src);
+
+        let open = FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Published) };
+        Some(self.published_closed_refusal().filter(|_| !is_exempt).unwrap_or(open))
     }
 
     /// The decision of a rule that opens a closed port on the host's overlay address by naming its target.
@@ -184,9 +187,9 @@ mod tests {
 
     #[test]
     fn published_port_is_open_to_the_outside_alone() {
-        let policy = policy("default deny");
+        let policy = policy("default members");
         let allows = |src: &str, dst: &str, protocol, port, from, to| {
-            policy.decide(&tuple(src, dst, protocol, port), from, to).allows()
+            policy.decide(&tuple(src, dst, protocol, port), from, to).by == DecidedBy::Default(DefaultReason::Published)
         };
         assert!(allows("192.0.2.9", TARGET, 6, 80, EndClass::Outside, EndClass::Member));
         assert!(
@@ -219,7 +222,8 @@ mod tests {
         for default in ["open", "members", "deny"] {
             for (flow, from, to) in [outside, member] {
                 let decide = |rules: &str| policy(&format!("{rules}\ndefault {default}")).decide(&flow, from, to);
-                assert!(decide("").allows(), "the control");
+                assert_eq!(decide("").allows(), default != "deny", "without the line");
+                assert!(decide(&format!("allow tcp/80 from {} to {TARGET}", flow.src)).allows());
                 assert_eq!(
                     decide("published closed"),
                     FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(0) }

@@ -6,11 +6,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
 
 use super::host_rule::{HostRule, LocalEnds, within_containers};
 use super::selector::{AddressSet, is_suspended};
-use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver, merge_port_ranges};
+use super::{FilterDecision, FlowTuple, HostResolver, merge_port_ranges, published};
 
 /// The destination of a call that a rule is compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,8 +35,8 @@ pub struct SenderRule {
 pub struct SenderRules {
     /// First match first.
     pub rules: Vec<SenderRule>,
-    /// The index of the line `published closed`, which denies what none of them matches.
-    pub published_closed_rule: Option<u32>,
+    /// The refusal of a call that none of them matches, under `default deny` or `published closed`.
+    pub without_rule: Option<FilterDecision>,
 }
 
 impl SenderRules {
@@ -46,14 +46,14 @@ impl SenderRules {
         ends: &LocalEnds<'_, impl HostResolver>,
         is_node: bool,
     ) -> [Self; 2] {
-        let published_closed_rule = published_closed_rule(set).filter(|_| !is_node);
-        let mut both = [(); 2].map(|()| Self { rules: Vec::new(), published_closed_rule });
+        let closed = published::refusal_without_rule(published_closed_rule(set), set.default);
+        // A node's Services look like its host ports. The packet path judges those that lead elsewhere.
+        let near = closed.filter(|_| !is_node || set.default == DefaultPolicy::Deny);
+        let far = closed.filter(|_| !is_node);
+        let mut both = [near, far].map(|without_rule| Self { rules: Vec::new(), without_rule });
         let refuses = |rule: &FilterRule| rule.action != FilterAction::Allow && !rule.leaves_connections();
-        let length = if published_closed_rule.is_some() {
-            Some(set.rules.len())
-        } else {
-            set.rules.iter().rposition(refuses).map(|at| at + 1)
-        };
+        let length =
+            if near.is_some() { Some(set.rules.len()) } else { set.rules.iter().rposition(refuses).map(|at| at + 1) };
 
         let snat_addresses =
             |number| -> Vec<IpAddr> { ends.containers.iter().filter_map(|own| own.nth(number)).collect() };
@@ -76,7 +76,7 @@ impl SenderRules {
             }
         }
 
-        for list in both.iter_mut().filter(|list| list.published_closed_rule.is_none()) {
+        for list in both.iter_mut().filter(|list| list.without_rule.is_none()) {
             let last = list.rules.iter().rposition(|line| line.rule.action != FilterAction::Allow);
             list.rules.truncate(last.map_or(0, |at| at + 1));
         }
@@ -95,12 +95,12 @@ impl SenderRules {
         let (senders, action) = match (rule.action, &rule.from, snat_address) {
             // A rule that names the SNAT address is meant for everybody behind it. A wider one opens no closed port to them.
             (FilterAction::Allow, Selector::Prefix(named), Some(address))
-                if self.published_closed_rule.is_none() || *named == Prefix::host(*address) =>
+                if self.without_rule.is_none() || *named == Prefix::host(*address) =>
             {
                 (AddressSet::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), FilterAction::Allow)
             }
             // The packet path applies this refusal itself, after any exception that is made for the SNAT address.
-            (_, _, Some(_)) if self.published_closed_rule.is_none() => (from.clone(), FilterAction::Allow),
+            (_, _, Some(_)) if self.without_rule.is_none() => (from.clone(), FilterAction::Allow),
             _ => (from.clone(), rule.action),
         };
         let own = if *from == AddressSet::Any {
@@ -132,7 +132,7 @@ impl SenderRules {
     /// Says whether no call can be refused.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.rules.is_empty() && self.published_closed_rule.is_none()
+        self.rules.is_empty() && self.without_rule.is_none()
     }
 
     /// The refusal of a call to a port that leads to `target`, if there is one.
@@ -144,9 +144,7 @@ impl SenderRules {
         };
         match self.rules.iter().find(matches) {
             Some(line) => line.rule.refusal(),
-            None => self
-                .published_closed_rule
-                .map(|rule| FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }),
+            None => self.without_rule,
         }
     }
 }
@@ -174,20 +172,22 @@ fn outside_containers(addresses: &AddressSet, containers: &[Prefix]) -> AddressS
 
 #[cfg(test)]
 mod tests {
-    use super::super::HostPolicy;
+    use super::super::{DecidedBy, HostPolicy};
     use super::*;
     use crate::testing::ip;
 
     const NEAR: &str = "10.42.1.5:80";
     const FAR: &str = "10.42.2.5:80";
 
-    /// The number of the rule that refuses a call to port 8080 of the host.
+    /// The number of the rule that refuses a call to port 8080 of the host; 0 for the default.
     fn refused_by(rules: &str, sender: &str, target: &str) -> Option<u32> {
         let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
         let called = FlowTuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
         let list = if target == NEAR { policy.local_target_rules() } else { policy.remote_target_rules() };
-        let DecidedBy::Rule(index) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
-        Some(index + 1)
+        match list.refusal(&called, target.parse().unwrap())?.by {
+            DecidedBy::Rule(index) => Some(index + 1),
+            _ => Some(0),
+        }
     }
 
     #[test]
@@ -201,7 +201,8 @@ mod tests {
             ("allow tcp/80 from 10.42.1.4 to 10.42.0.0/16\ndeny any from 10.42.1.4 to any", None),
             ("allow tcp/8080 from 10.42.1.4 to 192.0.2.1\ndeny any from 10.42.1.4 to any", None),
             ("allow tcp/81 from 10.42.1.4 to any\ndeny any from 10.42.1.4 to any", Some(2)),
-            ("default deny", None),
+            ("default deny", Some(0)),
+            ("allow tcp/80 from 10.42.1.4 to any\ndefault deny", None),
             ("published closed", Some(1)),
             ("published closed\nallow tcp/80 from 10.42.1.4 to any", None),
         ] {

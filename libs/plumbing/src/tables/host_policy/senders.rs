@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::policy::{CallDestination, SenderRule, SenderRules};
-use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
+use overlay_dataplane::{DecidedBy, HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, RuleProtocol};
 
 use super::translated::family;
@@ -97,8 +97,10 @@ fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig
 
     line(text, 1, format_args!("chain {chain} {{"));
     text.push_str(&first);
-    if let Some(place) = senders.published_closed_rule {
-        line(text, 2, format_args!("counter drop comment \"rule {}\"", place + 1));
+    match senders.without_rule.map(|refusal| refusal.by) {
+        Some(DecidedBy::Rule(place)) => line(text, 2, format_args!("counter drop comment \"rule {}\"", place + 1)),
+        Some(_) => line(text, 2, format_args!("counter drop comment \"default\"")),
+        None => {}
     }
     line(text, 1, format_args!("}}"));
 }

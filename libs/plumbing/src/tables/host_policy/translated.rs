@@ -48,21 +48,29 @@ pub(super) fn public_chain(text: &mut String, sets: &mut NamedSets, policy: &Hos
     line(text, 1, format_args!("}}"));
 }
 
-/// Writes the chains for the host's flows to its own published ports, which are open unless a rule refuses. The output hook still
+/// Writes the chains for the host's flows to its own published ports, which need a rule under `default deny`. The output hook still
 /// names the interface from before the translation, so the other chains do not see them.
 pub(super) fn published_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, policy: &HostPolicy) {
     let rules = policy.rules(HostDirection::ToContainer);
-    let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != FilterAction::Allow) else { return };
-    let rules: Vec<&HostRule> = rules[..=last_refusal].iter().collect();
+    let by_default = policy.default_action(HostDirection::ToContainer, 6);
+    let deciding = match rules.iter().rposition(|rule| rule.action != FilterAction::Allow) {
+        _ if by_default != FilterAction::Allow => rules,
+        Some(last_refusal) => &rules[..=last_refusal],
+        None => return,
+    };
+    let rules: Vec<&HostRule> = deciding.iter().collect();
     let first = rule_chains(text, TO_PUBLISHED, &rules, |text, rule| {
         rule_lines(text, sets, &with_loopback(rule, config), &uncached_verdict(rule.action), AFTER_DNAT);
     });
     line(text, 1, format_args!("chain {TO_PUBLISHED} {{"));
     text.push_str(&first);
+    line(text, 2, format_args!("counter {} comment \"default\"", uncached_verdict(by_default)));
     line(text, 1, format_args!("}}"));
 
     line(text, 1, format_args!("chain published {{"));
     line(text, 2, format_args!("type filter hook output priority filter; policy accept;"));
+    // No other match on conntrack holds for these, and an error belongs to a flow that has been judged.
+    line(text, 2, format_args!("ct state {{ untracked, invalid, related }} accept"));
     line(text, 2, format_args!("ct status & dnat != dnat accept"));
     line(text, 2, format_args!("ct direction reply accept"));
     for own in &config.host_addresses {
