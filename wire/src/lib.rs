@@ -29,6 +29,7 @@ pub mod kubernetes;
 pub mod lanes;
 pub mod membership;
 pub mod mesh;
+pub mod metadata;
 pub mod mss;
 pub mod neighbour;
 pub mod offload;

@@ -273,10 +273,8 @@ impl FromStr for LinkLocal {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let address = text.parse().map_err(|_| "it is not an address")?;
-        let is_valid = match address {
-            std::net::IpAddr::V4(v4) => v4.is_link_local(),
-            std::net::IpAddr::V6(v6) => v6.segments() == [0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254],
-        };
+        let is_valid = matches!(address, std::net::IpAddr::V4(v4) if v4.is_link_local())
+            || overlay_wire::metadata::contains(address);
         is_valid.then_some(Self(address)).ok_or_else(|| "other addresses need no entry, or cannot be routed".into())
     }
 }

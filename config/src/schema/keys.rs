@@ -415,11 +415,11 @@ section! {
         }
         /// Link-local addresses beyond this host that its containers may call.
         link_local: Vec<IpAddr> {
-            format: List("an address in 169.254.0.0/16, or fd00:ec2::254", |address: LinkLocal| address.0),
+            format: List("an address in 169.254.0.0/16, or that of a cloud's metadata service", |address: LinkLocal| address.0),
             default: Vec::new(), // a metadata service hands out the host's credentials
             applies: Restart,
-            manual: "Link-local addresses beyond this host that containers may call, such as a cloud's metadata service. \
-                It gives them the host's credentials.",
+            manual: "Link-local addresses beyond this host, and those of clouds' metadata services, that containers may call. \
+                A metadata service gives them the host's credentials.",
         }
         /// Whether a Kubernetes node opens iptables' forward chain for the overlay.
         open_forward_chain: bool {

@@ -16,12 +16,18 @@ use crate::health::problem_table::ProblemSource;
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kinds of entries that a host publishes: a label for metrics, their description, and what follows where they are missing.
-pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 10] = [
+pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
     (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
     (RecordKind::DOTTED_NAMES, "dotted_names", "names of containers with dots", "they do not resolve"),
     (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),
     (RecordKind::SERVICES, "instances", "instances", "they get no connections"),
     (RecordKind::REISSUED, "certificates", "reissued certificates", "changed grants and permissions do not apply"),
+    (
+        RecordKind::UNDERLAY,
+        "underlay",
+        "addresses and other engines' ports",
+        "containers of other hosts need a rule for these ports",
+    ),
     (RecordKind::EDGE_STANCES, "edge_stances", "edge addresses", "this host is not known as their announcer"),
     (
         RecordKind::EGRESS_SOURCES,

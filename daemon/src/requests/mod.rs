@@ -187,8 +187,18 @@ impl RequestDispatcher {
             Request::PolicyCheck { policy } => Ok(self.policy_requests.policy_check(&policy)),
             Request::PolicyApply { policy } => self.configuration.policy_apply(policy).await,
             Request::ClusterPolicy(request) => self.cluster_requests.cluster_policy(request).await,
-            Request::PolicyTest(test) => {
-                Ok(self.policy_requests.policy_test(&test, async |called| self.tracer.at_own_port(&called).await).await)
+            Request::PolicyTest(mut test) => {
+                let instance = self.tracer.instance_behind(&test);
+                if let Some(instance) = instance {
+                    (test.to, test.port) = (instance.ip(), Some(instance.port()));
+                }
+                let at_own_port = async |called| self.tracer.at_any_own_port(&called).await;
+                let mut response = self.policy_requests.policy_test(&test, at_own_port).await;
+                if let Response::Verdict(result) = &mut response {
+                    result.steps.splice(..0, instance.map(|at| format!("service: the address leads to {at}")));
+                    self.tracer.ask_called_host(&test, result).await;
+                }
+                Ok(response)
             }
             Request::DomainTest(test) => {
                 let path = self.tracer.to_domain(&test).await?;

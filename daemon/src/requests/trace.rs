@@ -12,6 +12,7 @@ mod own_ports;
 mod own_server;
 mod permit;
 mod pod_policy;
+mod policy_test;
 mod receiver;
 mod resolve;
 mod selectors;
@@ -346,7 +347,7 @@ impl PacketTracer {
         if let Some(step) = self.own_server_step(packet, leases).await {
             return Ok((vec![step], None));
         }
-        let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
+        let (source, target) = (self.owner(packet.src), self.target_owner(packet));
         if let (Some(PrefixOwner::Member(host)), Some(PrefixOwner::Foreign(_))) = (source, target)
             && let Some(step) = self.unrouted_step(&self.gossip_view.name_of(host, &self.peer_table), packet)
         {
@@ -390,7 +391,8 @@ impl PacketTracer {
                 }
                 let mut missing = None;
                 if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
-                    match self.egress_gateway(packet).map(PrefixOwner::Member).or(target) {
+                    let gateway = self.egress_gateway(packet).filter(|_| target == self.owner(packet.dst));
+                    match gateway.map(PrefixOwner::Member).or(target) {
                         Some(PrefixOwner::Member(host)) => {
                             let (more, why) = self.ask_part(host, packet).await;
                             path.extend(more);
@@ -459,7 +461,7 @@ impl PacketTracer {
             let passes = outcome == TraceOutcome::Pass;
             path.push(name_or_this_host);
             if is_path && passes && part == PathPart::Source && !(is_direct && tables.is_outside(dst)) {
-                goes_to = self.route_steps(src, dst, tables, &mut path, &step);
+                goes_to = self.route_steps(&tuple, tables, &mut path, &step);
             }
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
@@ -482,12 +484,18 @@ impl PacketTracer {
     /// Adds the steps for the claims on the destination and for rewriting. Returns the peer that the packet goes to.
     fn route_steps(
         &self,
-        src: IpAddr,
-        dst: IpAddr,
+        tuple: &FlowTuple,
         tables: &PacketTables,
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
+        let FlowTuple { src, dst, .. } = *tuple;
+        if let Some(host) = tables.carried_to(tuple).map(|host| tables.peer_name(host)) {
+            let text =
+                format!("{host} has proven this address, so the call goes through the overlay and keeps its source");
+            path.push(step("route", TraceOutcome::Pass, text));
+            return Some(host);
+        }
         if let Some((text, peer)) = edge::describe_egress(tables, src, dst) {
             path.push(step("egress", TraceOutcome::Pass, text));
             return peer;
@@ -648,7 +656,7 @@ impl PacketTracer {
 
     /// Answers the query of a member: only about packets between it and this host.
     pub(crate) async fn answer_trace(&self, requester: HostId, packet: &gossip::TracedPacket) -> gossip::TraceAnswer {
-        let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
+        let (source, target) = (self.owner(packet.src), self.target_owner(packet));
         let report = self.edge.report.load_full();
         let own = self.settings.config.load().node.name.clone();
         let is_gateway = target.is_none() && report.egress.iter().any(|rule| rule.exit.gateways.contains(&own));

@@ -13,6 +13,7 @@
 //! of a call. A pending packet is not counted until it is passed or dropped.
 
 mod egress;
+mod underlay;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -270,7 +271,7 @@ impl Engine {
 
         // Each host has a metadata service of its own, so link-local addresses are never allowed from a peer.
         let link_local = if origin == PacketOrigin::Tun { &tables.link_local[..] } else { &[] };
-        if let Err(reason) = early::check(headers, link_local)
+        if let Err(reason) = early::check(headers, |address| tables.may_call_reserved(address, link_local))
             && !is_ticket_traffic(context, reason)
         {
             return CheckResult::Drop(reason);
@@ -283,8 +284,15 @@ impl Engine {
             notes.spoke = tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst));
         });
         let mut found = self.path_cache.find(tables, origin, headers.src, headers.dst);
-        // An egress rule overrides the ordinary result, even a refusal. Link-local traffic never goes to a gateway.
-        if !tables.egress.is_empty() && !link_local.contains(&headers.src) && !link_local.contains(&headers.dst) {
+        if let Ok(carried @ ResolvedPath { leg: Some(_), .. }) = found {
+            found = underlay::path(&self.conntrack, context, packet, carried);
+        }
+        // An egress rule overrides the ordinary result, even a refusal. Link-local and carried traffic never goes to a gateway.
+        if !tables.egress.is_empty()
+            && !link_local.contains(&headers.src)
+            && !link_local.contains(&headers.dst)
+            && !found.is_ok_and(|path| path.leg.is_some())
+        {
             found = egress::path(&self.conntrack, context, packet).unwrap_or(found);
         }
         let path = match found {

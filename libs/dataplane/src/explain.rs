@@ -7,6 +7,7 @@ use overlay_wire::policy::FilterAction;
 use crate::early;
 use crate::end::EndClass;
 use crate::note::PacketStage;
+use crate::party::{Party, PartyKind};
 use crate::path::{self, PathExit};
 use crate::policy::{FlowTuple, LabelUse};
 use crate::reason::DropReason;
@@ -30,7 +31,11 @@ pub fn explain(tables: &PacketTables, tuple: &FlowTuple, is_own: impl Fn(IpAddr)
     let of_node = [tuple.src, tuple.dst].into_iter().filter(|address| tables.is_node && is_own(*address));
     let allowed: Vec<IpAddr> =
         of_node.filter(|it| !it.is_loopback()).chain(tables.link_local.iter().copied()).collect();
-    let early = early::check_addresses(tuple.src, tuple.dst, &allowed)
+    let is_allowed = |address| {
+        let port = if address == tuple.src { tuple.src_port } else { tuple.dst_port };
+        tables.may_call_reserved(address, &allowed) || early::is_resolver(address, Some(port))
+    };
+    let early = early::check_addresses(tuple.src, tuple.dst, is_allowed)
         .and_then(|()| early::check_tunnel(tuple.protocol))
         .and_then(|()| early::check_icmp_family(tuple.src.is_ipv4(), tuple.protocol));
     let (outcome, detail) = match early {
@@ -42,7 +47,11 @@ pub fn explain(tables: &PacketTables, tuple: &FlowTuple, is_own: impl Fn(IpAddr)
     }
     let (outcome, detail, classes) = match direct(tables, tuple, is_own) {
         Some(ends) => {
-            let describe = |end| if end == EndClass::Host { "this host itself" } else { "a container of this host" };
+            let describe = |end| match end {
+                EndClass::Host => "this host itself",
+                EndClass::Behind => "in a network that this host announces",
+                _ => "a container of this host",
+            };
             let (from, to) = (describe(ends.0), describe(ends.1));
             let route = "directly, filtered by the kernel with the same rules";
             let classes = Some((ends.0, ends.1, LabelUse::Count));
@@ -65,7 +74,8 @@ pub fn explain(tables: &PacketTables, tuple: &FlowTuple, is_own: impl Fn(IpAddr)
     steps
 }
 
-/// The two ends, where one is this host and the other one of its containers: such packets do not pass the packet path.
+/// The two ends, where one is this host and the other one of its containers, or where a network that it announces calls its overlay
+/// address. Such packets do not pass the packet path.
 #[must_use]
 pub fn direct(
     tables: &PacketTables,
@@ -84,6 +94,11 @@ pub fn direct(
             None
         }
     };
+    let announced = Party { kind: PartyKind::Network, location: Some(OwnerLocation::Local) };
+    if local.host.contains(&tuple.dst) && tables.routed_party(tuple.src) == announced && !is_own(tuple.src) {
+        return Some((EndClass::Behind, EndClass::Host));
+    }
+
     let ends = (end(tuple.src)?, end(tuple.dst)?);
     (ends.0 != ends.1).then_some(ends)
 }
@@ -103,7 +118,7 @@ fn route(tables: &PacketTables, tuple: &FlowTuple) -> (StepOutcome, String, Opti
         tuple.dst,
         describe_end(tables, tuple.dst, target)
     ) + &trace::describe_domains(tables, tuple);
-    match path::find(tables, origin, tuple.src, tuple.dst) {
+    match path::of_new_flow(tables, origin, tuple) {
         Ok(path) => {
             let route = match (origin, path.exit) {
                 (_, PathExit::Peer(peer)) => format!("forwarded to {}", tables.peer_name(OwnerLocation::Peer(peer))),

@@ -28,6 +28,7 @@ mod journal;
 pub mod learned;
 mod limiter;
 mod note;
+mod party;
 mod path;
 pub mod pending;
 pub mod policy;
@@ -40,6 +41,7 @@ pub mod slots;
 mod step;
 mod tables;
 pub mod trace;
+mod underlay;
 mod verdict;
 
 #[cfg(test)]
@@ -54,6 +56,7 @@ pub use engine::{Engine, EngineLimits, PacketQuery, trace_packet};
 pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, QueueKey};
 pub use note::{FlowNote, PacketStage, SizeNote, TraceNotes};
+pub use party::{Party, PartyKind};
 pub use policy::{
     AddressSet, CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, FlowTuple, HostDirection,
     HostPolicy, HostRule, LabelUse, OpenPort, PolicyWarning, PublishedPortTable, RuleEvent, ServedPorts,
@@ -62,4 +65,5 @@ pub use rate::{DirectionRate, MAX_RATE, MIN_RATE, RateTable, SharedLimit};
 pub use reason::{DropReason, EngineCounters, TrafficCount};
 pub use step::{PathStep, StepOutcome};
 pub use tables::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};
+pub use underlay::{UnderlayHost, UnderlayTable};
 pub use verdict::{PacketOrigin, ReleasedFragment, ReplyBuffer, Verdict};

@@ -6,7 +6,8 @@
 //!   on to another owner.
 //! - The addresses of spokes count as this host's, but only towards the cluster.
 //!
-//! Packets that go through an egress gateway are the one exception to these rules, and `engine::egress` handles them.
+//! There are two exceptions. Calls from containers to other hosts' underlay addresses are [carried](crate::underlay) through the
+//! tunnel, and `engine::egress` handles the packets that go through an egress gateway.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -30,6 +31,17 @@ pub(crate) enum PathExit {
     Tun,
 }
 
+/// The part that a packet may have in a call that is carried to an underlay address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CarriedLeg {
+    /// From a local container to another host.
+    Call,
+    /// From another host's container to this host.
+    Arrival,
+    /// From the called host, on either of the two.
+    Reply,
+}
+
 /// The path of a packet whose source is genuine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ResolvedPath {
@@ -37,6 +49,8 @@ pub(crate) struct ResolvedPath {
     pub(crate) from: EndClass,
     pub(crate) to: EndClass,
     pub(crate) labels: LabelUse,
+    /// If it is set, the path holds only for the packets of a carried flow. The others take that of [`by_routes`].
+    pub(crate) leg: Option<CarriedLeg>,
 }
 
 /// The filter's view of a flow's two addresses.
@@ -70,6 +84,76 @@ pub(crate) fn find(
     src: IpAddr,
     dst: IpAddr,
 ) -> Result<ResolvedPath, DropReason> {
+    carried(tables, origin, src, dst).map_or_else(|| by_routes(tables, origin, src, dst), Ok)
+}
+
+/// The path of a flow's first packet, or the reason why it must be dropped.
+pub(crate) fn of_new_flow(
+    tables: &PacketTables,
+    origin: PacketOrigin,
+    tuple: &FlowTuple,
+) -> Result<ResolvedPath, DropReason> {
+    let path = carried(tables, origin, tuple.src, tuple.dst).filter(|path| path.opens_carried_flow(tables, tuple));
+    path.map_or_else(|| by_routes(tables, origin, tuple.src, tuple.dst), Ok)
+}
+
+impl ResolvedPath {
+    /// Whether a flow that begins on this path is carried.
+    pub(crate) fn opens_carried_flow(&self, tables: &PacketTables, tuple: &FlowTuple) -> bool {
+        match self.leg {
+            Some(CarriedLeg::Call) => {
+                let called = (tuple.dst, tuple.dst_port).into();
+                !tables.policy.underlay().host(tuple.dst).is_some_and(|host| host.is_direct(tuple.protocol, called))
+            }
+            Some(CarriedLeg::Arrival) => true,
+            // No flow begins at an underlay address through a tunnel.
+            Some(CarriedLeg::Reply) | None => false,
+        }
+    }
+}
+
+/// The path of a packet between a container and another host's underlay address, if such calls are carried.
+#[inline]
+fn carried(tables: &PacketTables, origin: PacketOrigin, src: IpAddr, dst: IpAddr) -> Option<ResolvedPath> {
+    let host_at = |address| tables.policy.underlay().host(address).filter(|host| host.is_carried);
+    let (host, container, is_call) = match (host_at(src), host_at(dst)) {
+        (None, Some(host)) => (host.location, src, true),
+        (Some(host), None) => (host.location, dst, false),
+        _ => return None,
+    };
+
+    let home = tables.next_hop(container);
+    let (peer, leaves, call_leg) = match (host, home?) {
+        (OwnerLocation::Peer(peer), OwnerLocation::Local) if tables.is_carried_caller(container) => {
+            (peer, is_call, CarriedLeg::Call)
+        }
+        (OwnerLocation::Local, OwnerLocation::Peer(peer))
+            if tables.in_pool(container) && !tables.proxies.contains(&container) =>
+        {
+            (peer, !is_call, CarriedLeg::Arrival)
+        }
+        _ => return None,
+    };
+    let (expected, exit) =
+        if leaves { (PacketOrigin::Tun, PathExit::Peer(peer)) } else { (PacketOrigin::Peer(peer), PathExit::Tun) };
+
+    (origin == expected && tables.is_member(peer)).then(|| ResolvedPath {
+        exit,
+        from: tables.end_class(src, dst),
+        to: tables.end_class(dst, src),
+        labels: label_use(tables, [Some(host), home]),
+        leg: Some(if is_call { call_leg } else { CarriedLeg::Reply }),
+    })
+}
+
+/// Finds the path of a packet by the owners of its addresses.
+#[inline]
+pub(crate) fn by_routes(
+    tables: &PacketTables,
+    origin: PacketOrigin,
+    src: IpAddr,
+    dst: IpAddr,
+) -> Result<ResolvedPath, DropReason> {
     let src = PacketEnd::look_up(tables, src);
     let dst = PacketEnd::look_up(tables, dst);
 
@@ -79,7 +163,7 @@ pub(crate) fn find(
     };
 
     let FlowClasses { ends: (from, to), labels } = classify_ends(tables, src, dst);
-    Ok(ResolvedPath { exit, from, to, labels })
+    Ok(ResolvedPath { exit, from, to, labels, leg: None })
 }
 
 #[inline]
@@ -134,13 +218,8 @@ fn exit_from_peer(
 
 /// Whether an address is outside, or belongs to a foreign peer that is not a spoke.
 fn is_beyond_cluster(tables: &PacketTables, end: PacketEnd) -> bool {
-    let is_foreign = matches!(end.owner, Some(OwnerLocation::Peer(peer)) if !is_member(tables, peer));
+    let is_foreign = matches!(end.owner, Some(OwnerLocation::Peer(peer)) if !tables.is_member(peer));
     is_foreign || tables.is_outside(end.address)
-}
-
-#[inline]
-fn is_member(tables: &PacketTables, peer: PeerIndex) -> bool {
-    tables.peer(peer).is_some_and(|peer| peer.member)
 }
 
 #[inline]
@@ -152,7 +231,8 @@ fn classify_ends(tables: &PacketTables, src: PacketEnd, dst: PacketEnd) -> FlowC
         [tables.next_hop(src.address), tables.next_hop(dst.address)]
     };
 
-    FlowClasses { ends: (end_class(tables, src), end_class(tables, dst)), labels: label_use(tables, next_hops) }
+    let ends = (tables.end_class(src.address, dst.address), tables.end_class(dst.address, src.address));
+    FlowClasses { ends, labels: label_use(tables, next_hops) }
 }
 
 /// Whether label rules apply between these owners. They do not if either is an unauthenticated peer.
@@ -167,26 +247,6 @@ fn is_unauthenticated(tables: &PacketTables, owner: Option<OwnerLocation>) -> bo
         Some(OwnerLocation::Peer(peer)) => !tables.peer(peer).is_some_and(|peer| peer.authenticated),
         Some(OwnerLocation::Local) | None => false,
     }
-}
-
-/// Classifies an address by its owner.
-#[inline]
-fn end_class(tables: &PacketTables, end: PacketEnd) -> EndClass {
-    let PacketEnd { address, owner } = end;
-    match owner {
-        Some(OwnerLocation::Local) if tables.local.host.contains(&address) => EndClass::Host,
-        Some(OwnerLocation::Local) if tables.is_foreign_spoke(address) => EndClass::Foreign,
-        Some(OwnerLocation::Local) => member_class(tables, address),
-        Some(OwnerLocation::Peer(peer)) if is_member(tables, peer) => member_class(tables, address),
-        Some(OwnerLocation::Peer(_)) => EndClass::Foreign,
-        None => EndClass::Outside,
-    }
-}
-
-/// Classifies an address that a member owns. All containers are in the pool, so any other address is behind the member.
-#[inline]
-fn member_class(tables: &PacketTables, address: IpAddr) -> EndClass {
-    if tables.in_pool(address) { EndClass::Member } else { EndClass::Behind }
 }
 
 impl PacketTables {
@@ -220,6 +280,18 @@ impl PacketTables {
         self.policy.decide_aged(tuple, ends, labels, FlowAge::New)
     }
 
+    /// The host to whose underlay address a new flow is carried, from a local container or from another host's.
+    #[must_use]
+    pub fn carried_to(&self, tuple: &FlowTuple) -> Option<OwnerLocation> {
+        let called = (tuple.dst, tuple.dst_port).into();
+        let host = self.policy.underlay().host(tuple.dst).filter(|host| !host.is_direct(tuple.protocol, called))?;
+        let origin = match self.owner(tuple.src)? {
+            OwnerLocation::Local => PacketOrigin::Tun,
+            OwnerLocation::Peer(peer) => PacketOrigin::Peer(peer),
+        };
+        of_new_flow(self, origin, tuple).ok()?.leg.map(|_| host.location)
+    }
+
     /// Classifies the two addresses of a flow, without checking that it has a path.
     pub(crate) fn classify(&self, tuple: &FlowTuple) -> FlowClasses {
         classify_ends(self, PacketEnd::look_up(self, tuple.src), PacketEnd::look_up(self, tuple.dst))
@@ -251,6 +323,7 @@ impl PathCache {
             from: EndClass::Outside,
             to: EndClass::Outside,
             labels: LabelUse::Ignore,
+            leg: None,
         };
         let empty = CachedPath { src: unspecified, dst: unspecified, origin: PacketOrigin::Tun, revision: None, path };
         Self([empty; CACHE_SLOTS])

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_routing::fib::Fib;
-use overlay_wire::{Mtu, PeerIndex, Prefix};
+use overlay_wire::{Mtu, PeerIndex, Prefix, metadata};
 
 use crate::egress::EgressTable;
 pub use crate::end::OwnerLocation;
@@ -82,7 +82,7 @@ pub struct PacketTables {
     pub egress: EgressTable,
     /// The ranges of the pool in which only owned addresses belong to the overlay.
     pub spare_pool: Vec<Prefix>,
-    /// The link-local addresses that containers may call through this host.
+    /// The link-local and metadata addresses that containers may call through this host.
     pub link_local: Vec<IpAddr>,
     /// Whether this host is a Kubernetes node.
     pub is_node: bool,
@@ -117,7 +117,13 @@ impl PacketTables {
     /// Whether an address is in a foreign peer's network that this host announces.
     #[inline]
     pub(crate) fn is_foreign_spoke(&self, address: IpAddr) -> bool {
-        !self.spokes.is_empty() && self.find_spoke(address).is_some_and(|spoke| spoke.kind == SpokeKind::Network)
+        self.spoke_kind(address) == Some(SpokeKind::Network)
+    }
+
+    /// The kind of spoke that has an address.
+    #[inline]
+    pub(crate) fn spoke_kind(&self, address: IpAddr) -> Option<SpokeKind> {
+        if self.spokes.is_empty() { None } else { self.find_spoke(address).map(|spoke| spoke.kind) }
     }
 
     /// A more specific prefix of another owner, or a network of the host itself, takes addresses away from a spoke.
@@ -153,6 +159,12 @@ impl PacketTables {
             || self.spare_pool.iter().any(is_owned_in)
     }
 
+    /// Whether an address passes the early checks although its kind is refused: it is `allowed`, or the pool happens to hold the
+    /// address of a metadata service.
+    pub(crate) fn may_call_reserved(&self, address: IpAddr, allowed: &[IpAddr]) -> bool {
+        allowed.contains(&address) || metadata::contains(address) && self.in_pool(address)
+    }
+
     /// Whether an address is the one behind which a Kubernetes node masks outside clients: the third of a prefix in the pool.
     pub(crate) fn is_gateway_address(&self, address: IpAddr) -> bool {
         self.in_pool(address)
@@ -164,6 +176,12 @@ impl PacketTables {
     #[must_use]
     pub fn peer(&self, index: PeerIndex) -> Option<&PeerInfo> {
         self.peers.get(index.0 as usize)
+    }
+
+    /// Whether a peer is a member of the cluster.
+    #[inline]
+    pub(crate) fn is_member(&self, peer: PeerIndex) -> bool {
+        self.peer(peer).is_some_and(|peer| peer.member)
     }
 
     /// The name of the owner of a route, in output.

@@ -160,7 +160,7 @@ fn describe_path(
             }
         };
     }
-    let text = match (origin, notes.target.flatten(), notes.ends) {
+    let text = match (origin, tables.carried_to(tuple).or(notes.target.flatten()), notes.ends) {
         (_, Some(OwnerLocation::Peer(peer)), _) => format!("goes to {}", tables.peer_name(OwnerLocation::Peer(peer))),
         _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
         (_, _, Some((_, EndClass::Outside))) => "leaves through this host".to_owned(),
@@ -280,6 +280,9 @@ fn describe_rate(tables: &PacketTables, notes: &TraceNotes, outcome: StepOutcome
 
 /// Describes one end of a packet, whose owner is `route`.
 pub(crate) fn describe_end(tables: &PacketTables, address: IpAddr, route: Option<OwnerLocation>) -> String {
+    if let Some(host) = tables.policy.underlay().host(address) {
+        return format!("an address of {}", tables.peer_name(host.location));
+    }
     match (tables.policy.device_name(address).zip(route), tables.spoke(address)) {
         (Some((name, host)), _) => format!("device:{name} at {}", tables.peer_name(host)),
         (None, Some(peer)) => format!("behind this host's peer {}", tables.peer_name(OwnerLocation::Peer(peer))),

@@ -177,6 +177,7 @@ impl Director {
                 if before.listeners != now.listeners || before.public != now.public {
                     scheduler.mark(&[DirectorStep::Routes, DirectorStep::ServiceTable]);
                 }
+                scheduler.mark_if(before.direct_ports != now.direct_ports, DirectorStep::Routes);
                 scheduler.mark_if(before.confirmed_devices != now.confirmed_devices, DirectorStep::Routes);
                 scheduler.mark_if(
                     before.names != now.names || before.private_names != now.private_names,

@@ -16,7 +16,7 @@ use crate::proxy_frontends::ProxyFrontends;
 use crate::routes::RouteManager;
 use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
-use crate::{DirectorStep, HostKind};
+use crate::{DirectorStep, HostKind, underlay};
 
 #[derive(Debug, Default)]
 pub(crate) struct TableInstaller {
@@ -91,6 +91,8 @@ impl TableInstaller {
         pod_policy: &mut PodPolicyManager,
         edge: &EdgeManager,
     ) {
+        underlay::publish(context, &self.node_ports);
+
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
         let external_ports = match &edge.public.external_ports {
             None => is_node.then(|| Arc::clone(&self.node_ports)),
@@ -124,8 +126,10 @@ impl TableInstaller {
 fn node_addresses(config: &Config) -> NodeAddresses {
     let own = &config.node.prefixes;
     let gateway = |ipv4: bool| own.iter().find(|prefix| prefix.is_ipv4() == ipv4)?.nth(3);
+    let of_peers = config.peers.iter().flat_map(|peer| &peer.allowed_ips).filter(|prefix| !prefix.is_default_route());
+    let spokes = of_peers.filter(|prefix| config.node.announce.iter().any(|announced| announced.covers(prefix)));
     NodeAddresses {
-        inside: config.split_pool().0.iter().chain(own).chain(&config.node.announce).copied().collect(),
+        inside: config.split_pool().0.iter().chain(own).chain(spokes).copied().collect(),
         gateway: [true, false].into_iter().filter_map(gateway).collect(),
     }
 }

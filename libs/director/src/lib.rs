@@ -39,6 +39,7 @@ mod scheduler;
 mod services;
 pub mod sites;
 mod step_context;
+mod underlay;
 mod view;
 mod zone;
 

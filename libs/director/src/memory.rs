@@ -15,6 +15,7 @@ use crate::inputs::LISTENING_TIME;
 use crate::name_memory::{INTERNAL_NETWORKS, NameMemory, PrefixesByHost};
 use crate::rules::{other_addresses_of, whole_container_services};
 use crate::step_context::StepContext;
+use crate::underlay::CarriedAddresses;
 
 /// Keeps the memory up to date.
 #[derive(Debug, Default)]
@@ -42,6 +43,7 @@ impl NameMemoryUpdater {
         members: &[MemberView],
         policy: &PolicySet,
         catalogue: &Catalogue,
+        underlay: CarriedAddresses,
     ) {
         if context.has_heard_members() {
             self.loaded = Arc::default();
@@ -73,7 +75,7 @@ impl NameMemoryUpdater {
         selectors.retain(|_, hosts| !hosts.is_empty());
 
         let names = privileged_hosts(policy).chain(privileged_hosts(&context.host_info.config.policy));
-        let next = NameMemory { hosts: self.host_ids_by_name(names.collect(), members), selectors };
+        let next = NameMemory { hosts: self.host_ids_by_name(names.collect(), members), selectors, underlay };
         if next != *self.current {
             self.current = Arc::new(next);
         }

@@ -2,6 +2,7 @@
 //! turns a rule off.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use overlay_wire::policy::Selector;
 use overlay_wire::{HostId, Prefix};
@@ -21,6 +22,9 @@ pub struct NameMemory {
     pub(crate) hosts: BTreeMap<String, HostId>,
     /// By the text of the selector.
     pub(crate) selectors: BTreeMap<String, PrefixesByHost>,
+    /// The underlay addresses that each member has proven.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) underlay: BTreeMap<HostId, BTreeSet<IpAddr>>,
 }
 
 impl NameMemory {

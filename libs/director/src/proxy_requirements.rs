@@ -33,6 +33,9 @@ pub struct ProxyRequirements {
     pub listed_names: BTreeMap<String, ListedName>,
     /// The hosts whose proxies take the connections of containers through the overlay.
     pub listeners: Vec<ProxyListener>,
+    /// The ports of this host's proxies that take none, because they listen on a single address or on other ports.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub direct_ports: Vec<SocketAddr>,
     /// The ports that serve sites, each with the fingerprints of the devices that its proxy knows and restricts.
     pub confirmed_devices: BTreeMap<SocketAddr, BTreeSet<u64>>,
 }

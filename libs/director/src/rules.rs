@@ -184,12 +184,16 @@ pub(crate) fn host_policy(
     served: &ServedPorts,
     proxies: &ProxyRequirements,
 ) -> HostPolicy {
-    let policy = if names.kind == HostKind::Node {
+    let own = if names.kind == HostKind::Node {
         HostPolicy::of_node(policy, names, &config.node.prefixes, names.networks)
     } else {
         HostPolicy::new(policy, names, &config.node.prefixes)
     };
-    policy.with_served(served, names.networks).with_proxy(&proxies.ports(config, &names.memory), names.networks)
+    let proxies = proxies.ports(config, &names.memory);
+    own.with_served(served, names.networks)
+        .with_proxy(&proxies, names.networks)
+        .with_networks(policy, names, &config.node.prefixes, &config.node.announce)
+        .with_network_openings(&config.plumbing.trusted_sources, served, &proxies)
 }
 
 /// The state that this host saved in its last run.

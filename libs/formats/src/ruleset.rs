@@ -32,6 +32,8 @@ pub struct NftTable<'a> {
 pub struct NftChain<'a> {
     /// The hook that it is attached to, for a base chain of type `filter`.
     pub hook: Option<&'a str>,
+    /// The same for a base chain of type `nat`.
+    pub nat_hook: Option<&'a str>,
     /// Whether its policy is `drop`.
     pub policy_drops: bool,
     /// Its rules, in order.
@@ -106,6 +108,7 @@ pub fn tables(listing: &str) -> Vec<NftTable<'_>> {
             _ if nested > 0 => nested += opens,
             ["type", kind, "hook", hook, ..] => {
                 chain.hook = (kind == "filter").then_some(hook);
+                chain.nat_hook = (kind == "nat").then_some(hook);
                 chain.policy_drops = tokens.contains(&"drop;");
             }
             _ => {

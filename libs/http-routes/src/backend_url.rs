@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use http::{HeaderMap, HeaderValue};
+use overlay_wire::metadata;
 use rustls_pki_types::DnsName;
 
 /// The id of a URL's server among the instances of a pool.
@@ -17,18 +18,6 @@ const CDN_LOOP: &str = "cdn-loop";
 const PASS_MARK: &str = "overlay-proxy";
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
-/// The metadata services outside the link-local range: those of Alibaba Cloud, Azure and Oracle Cloud.
-const METADATA_V4: [Ipv4Addr; 3] =
-    [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
-/// Those of AWS (for machines and for pods), Google Cloud, Oracle Cloud, Linode and Scaleway.
-const METADATA_V6: [Ipv6Addr; 6] = [
-    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
-    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
-    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
-];
 
 /// The scheme, host and port of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +120,7 @@ fn check_v4(address: Ipv4Addr) -> Result<(), ForbiddenAddress> {
     match address.octets() {
         [169, 254, ..] => Err(ForbiddenAddress::LinkLocal),
         [0 | 224..=255, ..] => Err(ForbiddenAddress::Reserved),
-        _ if METADATA_V4.contains(&address) => Err(ForbiddenAddress::Metadata),
+        _ if metadata::contains(address.into()) => Err(ForbiddenAddress::Metadata),
         _ => Ok(()),
     }
 }
@@ -142,7 +131,7 @@ fn check_v6(address: Ipv6Addr) -> Result<(), ForbiddenAddress> {
         [0xfe80..=0xfebf, ..] => Err(ForbiddenAddress::LinkLocal),
         // The low ranges and Teredo have further ways to embed IPv4, such as local NAT64 (RFC 8215).
         [0..=0x100 | 0xfec0..=0xffff, ..] | [0x2001, 0, ..] => Err(ForbiddenAddress::Reserved),
-        _ if METADATA_V6.contains(&address) => Err(ForbiddenAddress::Metadata),
+        _ if metadata::contains(address.into()) => Err(ForbiddenAddress::Metadata),
         _ => Ok(()),
     }
 }

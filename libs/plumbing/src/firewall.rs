@@ -3,6 +3,7 @@
 //! This file gets their rules as text; the modules below judge that text.
 
 pub mod forward;
+pub(crate) mod forwarded_ports;
 pub mod input;
 pub mod internal;
 pub mod legacy;
@@ -105,11 +106,13 @@ impl fmt::Display for ForeignChain<'_> {
 
 /// The filter chains at a hook that IP packets pass, outside the tables named after `ours`.
 fn chains_at<'a>(hook: &'a str, tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
-    let is_foreign = move |table: &&NftTable<'_>| {
-        !matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"))
-    };
+    let is_foreign = move |table: &&NftTable<'_>| !is_ours(table, ours);
     let of_ip = tables.iter().filter(is_foreign).filter(|table| table.sees(true) || table.sees(false));
     of_ip.flat_map(move |table| table.chains_at(hook).map(move |(name, chain)| ForeignChain { table, name, chain }))
+}
+
+fn is_ours(table: &NftTable<'_>, ours: &str) -> bool {
+    matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"))
 }
 
 /// Lists every rule of this network namespace, those of `iptables-legacy` included.

@@ -90,6 +90,13 @@ impl HostNetworks {
         &self.addresses
     }
 
+    /// Those of them on the interfaces that are up, each with its interface.
+    pub(super) fn live_addresses(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        let is_own =
+            |one: &&HostNetwork| one.network.is_host() && self.addresses.binary_search(&one.network.addr()).is_ok();
+        self.networks.iter().filter(is_own).map(|one| (one.network.addr(), one.interface.as_str()))
+    }
+
     /// The networks that no peer's prefix may take over, each with its interface. A default route is not a network.
     pub(super) fn own(&self) -> impl Iterator<Item = (Prefix, &str)> {
         let own = self.networks.iter().filter(|one| !one.network.is_default_route() && !one.network.is_reserved());

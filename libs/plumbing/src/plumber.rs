@@ -30,6 +30,7 @@ use overlay_control::api::{EndpointRequest, LabelChange, PortSelector, Problem, 
 use overlay_dataplane::{HostPolicy, PublishedPortTable};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::gossip::underlay::DirectPorts;
 
 use self::addresses::AddressManager;
 pub(super) use self::addresses::OwnNetworks;
@@ -424,6 +425,17 @@ impl Plumber {
     /// Returns the host's addresses outside the overlay.
     pub(crate) fn underlay_addresses(&self) -> &[IpAddr] {
         self.routing.host_addresses()
+    }
+
+    /// Returns those at which other machines may reach it. Every host has the addresses of engines' bridges.
+    pub(crate) fn reachable_addresses(&self) -> BTreeSet<IpAddr> {
+        let outer = self.routing.live_addresses().filter(|(_, interface)| !self.is_engine_bridge(interface));
+        outer.map(|(address, _)| address).collect()
+    }
+
+    /// Returns the ports of this host that other programs forward.
+    pub(crate) fn forwarded_ports(&self) -> &[DirectPorts] {
+        self.firewalls.forwarded()
     }
 
     /// Returns the networks that no peer may take over.

@@ -237,7 +237,11 @@ pub fn published<'a>(
 ) -> PublishedPortTable {
     let mut targets: Vec<(OpenPort, bool)> = Vec::new();
     let mut leads = BTreeMap::new();
+    let mut underlay_leads = BTreeMap::new();
     for port in ports {
+        let own = host_addresses.iter().find(|own| own.is_ipv4() == port.target.is_ipv4());
+        let key = own.map(|own| ((port.protocol.number(), *own, port.host_port), port.host_ip));
+        underlay_leads.extend(key.map(|key| (key, port.target)));
         if port.endpoint.is_none() {
             continue;
         }
@@ -248,7 +252,9 @@ pub fn published<'a>(
             .filter(|own| own.is_ipv4() == port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip == **own));
         leads.extend(reached.map(|own| ((port.protocol.number(), *own, port.host_port), port.target)));
     }
-    PublishedPortTable::new(targets, leads.keys().copied().collect(), placeholders).with_leads(leads)
+    PublishedPortTable::new(targets, leads.keys().copied().collect(), placeholders)
+        .with_leads(leads)
+        .with_underlay_leads(underlay_leads)
 }
 
 /// The host address of a request, checked: `None` for every address of the family.

@@ -105,6 +105,10 @@ pub struct HostBoundary {
     pub protected: ProtectedNetworks,
     /// The host's addresses outside the overlay.
     pub addresses: Vec<std::net::IpAddr>,
+    /// Those of them at which other machines may reach it.
+    pub reachable: BTreeSet<IpAddr>,
+    /// Its ports that other programs forward, such as to their containers.
+    pub forwarded: Vec<overlay_wire::gossip::underlay::DirectPorts>,
     /// The addresses that are reserved for devices, each with the name of its device.
     pub devices: std::collections::BTreeMap<std::net::IpAddr, String>,
 }
@@ -661,6 +665,8 @@ impl PlumbingOutputs {
                 published: plumber.published_port_table(),
                 protected: plumber.protected().clone(),
                 addresses: plumber.underlay_addresses().to_vec(),
+                reachable: plumber.reachable_addresses(),
+                forwarded: plumber.forwarded_ports().to_vec(),
                 devices: plumber.device_addresses(),
             },
         );

@@ -20,6 +20,7 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_s
 use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::new_links::NewLinks;
+use crate::firewall::forwarded_ports::ENGINE_CHAINS;
 use crate::tables::{edge, external_ports, host_policy};
 use crate::{PlumbingConfig, PlumbingError, RoutingTables, netfilter, nft, ports};
 
@@ -214,7 +215,7 @@ fn watch_nft(
                 received.as_ref().ok().is_none_or(|(bytes, _)| tables.iter().any(|it| mentions_table(bytes, it)));
             is_tampered.fetch_or(may_be_ours, Ordering::Relaxed);
             let change = match received {
-                Ok((bytes, _)) if may_be_ours || adds_chain(&bytes) => KernelChange::Nft,
+                Ok((bytes, _)) if may_be_ours || adds_chain(&bytes) || publishes_port(&bytes) => KernelChange::Nft,
                 // A busy firewall must not fill the channel with changes that may be ignored.
                 Ok((bytes, _)) if changes_rules(&bytes) && changes.capacity() == changes.max_capacity() => {
                     KernelChange::ForeignRules
@@ -249,6 +250,13 @@ fn adds_chain(bytes: &[u8]) -> bool {
 /// Whether a datagram reports a rule that another program added or deleted.
 fn changes_rules(bytes: &[u8]) -> bool {
     of_others(bytes).any(|(kind, _)| RULE_CHANGES.contains(&kind))
+}
+
+/// Whether a datagram reports a change to an engine's list of published ports. Attribute 2 of a rule is the name of its chain.
+fn publishes_port(bytes: &[u8]) -> bool {
+    let is_engine_chain =
+        |attributes| attribute(attributes, 2).is_some_and(|name| ENGINE_CHAINS.contains(&&*text(name)));
+    of_others(bytes).any(|(kind, attributes)| RULE_CHANGES.contains(&kind) && is_engine_chain(attributes))
 }
 
 /// The type and the attributes of each message in a datagram that is not about a change of our own.

@@ -19,6 +19,7 @@ use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
 
 mod absences;
+mod address_proofs;
 mod api;
 mod box_keys;
 mod check;
@@ -101,6 +102,7 @@ pub use view::{
     MemberView, SharingMode,
 };
 
+use address_proofs::AddressProofs;
 use api::FormerMemberCalls;
 use box_keys::BoxKeys;
 use check::OutstandingQueries;
@@ -144,6 +146,7 @@ pub struct Gossip {
     detector: FailureDetector,
     queries: OutstandingQueries,
     reflexive: ReflexiveAddresses,
+    address_proofs: AddressProofs,
     /// The networks of this host's own links.
     links: Vec<Prefix>,
     publisher: RecordPublisher,
@@ -200,6 +203,7 @@ impl Gossip {
             detector: FailureDetector::new(local.host),
             queries: OutstandingQueries::default(),
             reflexive: ReflexiveAddresses::default(),
+            address_proofs: AddressProofs::default(),
             links: Vec::new(),
             publisher: RecordPublisher::new(Arc::clone(&local), config.own, box_key),
             shards: BTreeMap::new(),

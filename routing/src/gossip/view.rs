@@ -164,6 +164,11 @@ pub enum GossipEvent {
     /// The replacement of a box key has advanced, here or at a member. This changes [`super::Gossip::gre_keys`],
     /// [`super::Gossip::relay_table`] and [`MemberView::plain_heard`].
     ChannelsChanged,
+    /// A member has proven that it has an underlay address: [`super::Gossip::prove_addresses`].
+    AddressProven {
+        /// The member.
+        host: HostId,
+    },
     /// A member has proven that it holds its WireGuard key: [`super::Gossip::has_proven_key`].
     WireguardKeyProven {
         /// The member.

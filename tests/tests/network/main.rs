@@ -17,6 +17,7 @@ mod labels;
 mod lanes;
 mod limits;
 mod metrics;
+mod model;
 mod mtu;
 mod networks;
 mod offloads;

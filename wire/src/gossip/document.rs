@@ -36,6 +36,7 @@ impl ShardLimits {
             RecordKind::SERVICES => (96, 4096),
             RecordKind::ZONE => (64, 1024),
             RecordKind::EDGE_STANCES => (8, 8),
+            RecordKind::UNDERLAY => (16, 16),
             RecordKind::EGRESS_SOURCES => (32, 128),
             RecordKind::MORE_LABELS | RecordKind::MORE_TAGS => (0, 2048),
             RecordKind::SITES => (0, 12_288),

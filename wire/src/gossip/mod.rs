@@ -24,6 +24,7 @@ pub mod record;
 pub mod services;
 pub mod sites;
 pub mod trace;
+pub mod underlay;
 pub mod zone;
 
 #[cfg(test)]

@@ -41,7 +41,9 @@ impl PacketTracer {
         let in_link = outside(called.src);
         let out_link =
             outside(translated.dst).filter(|_| in_link.is_none() && self.sender(translated.src) != SenderKind::Host);
-        let out_link = out_link.filter(|_| self.egress_gateway(translated).is_none());
+        let out_link = out_link.filter(|_| {
+            self.egress_gateway(translated).is_none() && self.target_owner(translated) == self.owner(translated.dst)
+        });
         if let Some(bridge) = &out_link
             && self.is_closed_bridge(bridge, translated.dst).await
         {

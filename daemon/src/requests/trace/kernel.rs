@@ -14,6 +14,7 @@ use super::mesh::tuple_of;
 use super::sender::SenderKind;
 use crate::requests::policy::OwnPortOutcome;
 
+pub(super) const BY_OWN_FIREWALL: &str = "to a host's own address, where its firewall decides";
 const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
 
 impl PacketTracer {
@@ -83,12 +84,18 @@ impl PacketTracer {
         }
 
         let is_outside_overlay = self.is_outside_overlay(packet.dst);
+        let is_beside = is_outside_overlay
+            || !is_inward && self.sender(packet.dst) == SenderKind::AnnouncedNetwork
+            || is_to_host && !is_inward;
         match sender {
             SenderKind::Host if is_outside_overlay || is_to_host => {
                 self.through_frontend(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
             }
-            SenderKind::Outside if is_outside_overlay && self.host_at(packet.dst).is_some() => {
-                end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
+            SenderKind::Outside | SenderKind::AnnouncedNetwork if is_beside && self.host_at(packet.dst).is_some() => {
+                end("route", TraceOutcome::Pass, BY_OWN_FIREWALL)
+            }
+            SenderKind::AnnouncedNetwork if is_beside && !self.is_public(packet.dst) => {
+                end("route", TraceOutcome::Pass, BY_OWN_ROUTES)
             }
             _ => None,
         }
@@ -145,19 +152,19 @@ impl PacketTracer {
         let outcome = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_local = tables.is_own_container(target.ip());
-        let src = match outcome {
+        let (src, src_port) = match outcome {
             Some(OwnPortOutcome::Refused(refusal)) => {
-                return Some(ArrivalSteps::of(self.refusal_step(&called, refusal), None));
+                return Some(ArrivalSteps::of(self.refusal_step(&called, target, refusal), None));
             }
             Some(OwnPortOutcome::Served(_)) => return None,
-            Some(OwnPortOutcome::Redirected(translated)) => translated.src,
-            None if !is_local || packet.dst.is_loopback() => self.own_prefix_address(1, packet.dst)?,
-            None => packet.dst,
+            Some(OwnPortOutcome::Redirected(translated)) => (translated.src, translated.src_port),
+            None if !is_local || packet.dst.is_loopback() => (self.own_prefix_address(1, packet.dst)?, packet.src_port),
+            None => (packet.dst, packet.src_port),
         };
         let text = format!("the port is published, and leads to {target}, which sees {src}");
         let step = self.own_step("published", TraceOutcome::Pass, text);
 
-        let translated = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
+        let translated = TracedPacket { src, src_port, dst: target.ip(), dst_port: target.port(), ..*packet };
         Some(ArrivalSteps::of(step, Some(translated)))
     }
 

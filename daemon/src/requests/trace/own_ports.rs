@@ -1,13 +1,16 @@
 //! Calls to this host that its kernel redirects: to a published port, or to a server of the daemon. `trace` and `policy test` share it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{TraceOutcome, TraceStep};
+use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{FilterDecision, FlowTuple};
+use overlay_dataplane::{DecidedBy, FilterDecision, FlowTuple};
 use overlay_plumbing::ports::table::NAMES_PORT;
 
 use super::PacketTracer;
+use super::kernel::BY_OWN_FIREWALL;
+use super::permit::allowing_line;
 use super::sender::SenderKind;
 use crate::health::doctor::outgoing_interfaces;
 use crate::requests::policy::OwnPortOutcome;
@@ -29,7 +32,11 @@ impl PacketTracer {
         if self.plumbing.internal_addresses().contains(&called.src) && !self.host_info.addresses.contains(&called.dst) {
             return None;
         }
-        let target = self.published_target(called).await?;
+        let Some(target) = self.published_target(called).await else {
+            let is_beside = sender != SenderKind::Container && !self.host_info.addresses.contains(&called.dst);
+            let is_node = self.packet_path.shared.snapshot.load().tables.is_node;
+            return (is_beside && !is_node).then_some(OwnPortOutcome::Served(BY_OWN_FIREWALL));
+        };
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
         let src = match sender {
             _ if !is_near => self.own_prefix_address(1, called.dst)?,
@@ -38,10 +45,10 @@ impl PacketTracer {
             _ => called.src,
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
-        Some(refusal.map_or(
-            OwnPortOutcome::Redirected(FlowTuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
-            OwnPortOutcome::Refused,
-        ))
+        // The kernel's masks have ports above those of the daemon's own.
+        let src_port = if src == called.src { called.src_port } else { called.src_port.max(TRANSLATOR_PORTS.end) };
+        let redirected = FlowTuple { src, src_port, dst: target.ip(), dst_port: target.port(), ..*called };
+        Some(refusal.map_or(OwnPortOutcome::Redirected(redirected), OwnPortOutcome::Refused))
     }
 
     /// Network policies still apply to the queries of pods.
@@ -87,10 +94,20 @@ impl PacketTracer {
         found.map(|port| port.target)
     }
 
-    /// The step at which a rule refuses the real sender.
-    pub(super) fn refusal_step(&self, called: &FlowTuple, refusal: FilterDecision) -> TraceStep {
+    /// The step at which the policy refuses the real sender of a call that would lead to `target`.
+    pub(super) fn refusal_step(&self, called: &FlowTuple, target: SocketAddr, refusal: FilterDecision) -> TraceStep {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let step = self.own_step("policy", TraceOutcome::Denied, describe_policy(tables, called, refusal.by));
-        TraceStep { permit: Some("a rule that allows this sender, in front of any that refuses it".to_owned()), ..step }
+
+        // The kernel knows only the labels of this host's containers.
+        let selector = |end: IpAddr| {
+            if tables.is_own_container(end) { self.selector(tables, end, end) } else { end.to_string() }
+        };
+        let line = allowing_line(called.protocol, target.port(), &selector(called.src), &selector(target.ip()));
+        let permit = match refusal.by {
+            DecidedBy::Rule(place) => format!("the rule `{line}` in front of rule {}", place + 1),
+            _ => format!("the rule `{line}`"),
+        };
+        TraceStep { permit: Some(format!("{permit} (`overlayctl policy apply FILE`)")), ..step }
     }
 }

@@ -54,7 +54,9 @@ impl PacketTracer {
         let called = tuple_of(packet);
         match self.at_own_port(&called).await? {
             OwnPortOutcome::Served(text) => Some(self.own_step("delivery", TraceOutcome::Pass, text.to_owned())),
-            OwnPortOutcome::Refused(refusal) => Some(self.refusal_step(&called, refusal)),
+            OwnPortOutcome::Refused(refusal) => {
+                Some(self.refusal_step(&called, (called.dst, called.dst_port).into(), refusal))
+            }
             OwnPortOutcome::Redirected(_) => None,
         }
     }

@@ -8,6 +8,13 @@ use overlay_wire::policy::RuleProtocol;
 
 use super::{PacketTracer, PathPart, pod_policy};
 
+/// The rule that allows a flow between two selectors.
+pub(super) fn allowing_line(protocol: u8, port: u16, from: &str, to: &str) -> String {
+    let kind = RuleProtocol::Number(protocol);
+    let service = if kind.has_ports() { format!("{kind}/{port}") } else { kind.to_string() };
+    format!("allow {service} from {from} to {to}")
+}
+
 impl PacketTracer {
     /// The change that would permit the packet.
     pub(super) fn permit(
@@ -26,13 +33,8 @@ impl PacketTracer {
         let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
         Some(match (stage, reason) {
             (PacketStage::Policy, _) => {
-                let kind = RuleProtocol::Number(protocol);
-                let service = if kind.has_ports() { format!("{kind}/{dst_port}") } else { kind.to_string() };
-                let rule = format!(
-                    "allow {service} from {} to {}",
-                    self.selector(tables, src, dst),
-                    self.selector(tables, dst, src)
-                );
+                let (from, to) = (self.selector(tables, src, dst), self.selector(tables, dst, src));
+                let rule = allowing_line(protocol, dst_port, &from, &to);
                 match by {
                     Some(DecidedBy::Labels { of, .. }) => {
                         let address = if of == FlowEnd::Source { src } else { dst };

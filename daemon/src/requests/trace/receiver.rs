@@ -20,6 +20,10 @@ impl PacketTracer {
         if self.is_own(address) {
             return Some(self.settings.config.load().node.name.clone());
         }
+        let tables = &self.packet_path.shared.snapshot.load().tables;
+        if let Some(host) = tables.policy.underlay().host(address) {
+            return Some(tables.peer_name(host.location));
+        }
         if let Some(listener) =
             self.sites.requirements.borrow().listeners.iter().find(|listener| listener.addresses.contains(&address))
         {
@@ -94,7 +98,7 @@ impl PacketTracer {
         let host =
             if self.is_for_own_proxy(packet) { own.clone() } else { self.host_at(packet.dst).or_else(announcer)? };
 
-        let is_outside = self.owner(packet.dst).is_none();
+        let is_outside = self.target_owner(packet).is_none();
         let is_replaced = match self.sender(packet.src) {
             SenderKind::Host => is_outside,
             SenderKind::Container => is_outside && host != own && self.settings.config.load().plumbing.masquerade,
@@ -119,7 +123,7 @@ impl PacketTracer {
     pub(super) fn continuation_note(&self, packet: &TracedPacket, receiver: &TraceReceiver) -> Option<String> {
         let TraceReceiver { host, source, is_proxy } = receiver;
         let is_elsewhere =
-            !is_proxy && *host != self.settings.config.load().node.name && self.owner(packet.dst).is_none();
+            !is_proxy && *host != self.settings.config.load().node.name && self.target_owner(packet).is_none();
         is_elsewhere.then(|| {
             format!("it arrives at {host} from {source}; run `overlayctl trace` there with that source for the rest")
         })

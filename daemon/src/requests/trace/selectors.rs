@@ -18,7 +18,7 @@ impl PacketTracer {
         }
 
         let view = self.gossip_view.view.load();
-        let next_hop = |address| tables.spoke(address).map(OwnerLocation::Peer).or(tables.owner(address));
+        let next_hop = |address| tables.spoke(address).map(OwnerLocation::Peer).or(tables.party(address).location);
         let is_plain = |address| matches!(next_hop(address), Some(OwnerLocation::Peer(peer)) if tables.peer(peer).is_none_or(|peer| !peer.authenticated));
         // Labels do not count over GRE or IPIP, and those of a pod say nothing without its namespace.
         let labels_count = !is_plain(end) && !is_plain(other) && self.directory().pod_at(end).is_none();

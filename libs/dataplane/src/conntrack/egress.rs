@@ -1,4 +1,4 @@
-//! Flow table lookups for egress gateways.
+//! Flow table lookups for packets whose path depends on their flow: those of egress gateways, and carried ones.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use overlay_wire::icmp::{QuotedPacket, tcp_ack_probe};
 use overlay_wire::packet::{Headers, Transport};
 
-use super::entry::ProtocolState;
+use super::entry::{FlowEntry, ProtocolState};
 use super::icmp::{echo_ports, quoted_key};
 use super::tcp::TcpState;
 use super::{Conntrack, ConntrackPacket, FlowDirection, FlowKey};
@@ -28,6 +28,21 @@ impl ConntrackPacket<'_> {
 impl Conntrack {
     /// Whether a packet is in the reply direction of a live flow, and cannot open a flow of its own.
     pub(crate) fn is_reply(&self, headers: &Headers, bytes: &[u8], now: Instant) -> bool {
+        self.ask_flow(headers, bytes, now, |_, direction| direction == FlowDirection::Reply) == Some(true)
+    }
+
+    /// Whether the live flow of a packet is carried to an underlay address; `None` if it has none, or may open a new one.
+    pub(crate) fn is_carried(&self, headers: &Headers, bytes: &[u8], now: Instant) -> Option<bool> {
+        self.ask_flow(headers, bytes, now, |entry, _| entry.is_carried)
+    }
+
+    fn ask_flow(
+        &self,
+        headers: &Headers,
+        bytes: &[u8],
+        now: Instant,
+        question: impl FnOnce(&FlowEntry, FlowDirection) -> bool,
+    ) -> Option<bool> {
         let key = |(src_port, dst_port)| FlowKey::new(headers.src, headers.dst, headers.protocol, src_port, dst_port);
         let key = match &headers.transport {
             Transport::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => None,
@@ -38,11 +53,11 @@ impl Conntrack {
             Transport::Icmp(icmp) => echo_ports(icmp.kind, icmp.id.unwrap_or(0)).map(key),
             _ => Some(key(headers.ports().unwrap_or_default())),
         };
-        let Some(key) = key else { return false };
+        let key = key?;
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
         let mut shard = self.shards[self.shard_of(hash)].lock();
-        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == FlowDirection::Reply);
-        found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
+        let (handle, direction) = shard.find(&key, hash)?;
+        shard.get(handle).filter(|entry| entry.expires > now).map(|entry| question(entry, direction))
     }
 
     /// Segments that make the clients of open TCP connections send an acknowledgement, at most `limit`. `is_meant` gets the addresses of

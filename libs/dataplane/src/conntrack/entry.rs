@@ -74,6 +74,8 @@ pub(crate) struct FlowEntry {
     pub(crate) replied: bool,
     /// Both sides agreed to the flow; it is never evicted for one of another source.
     pub(crate) assured: bool,
+    /// The flow goes through a tunnel to a host's underlay address.
+    pub(super) is_carried: bool,
     /// The flow was restored from an earlier run.
     pub(super) restored: bool,
     /// Whether its datagrams span more than a [`SINGLE_EXCHANGE`].
@@ -105,6 +107,7 @@ impl FlowEntry {
             icmp_errors: 0,
             replied: false,
             assured: false,
+            is_carried: false,
             restored: false,
             is_long_lived: false,
             has_super_packets: false,

@@ -55,8 +55,10 @@ pub fn kernel_may_carry(tables: &PacketTables, tuple: &FlowTuple) -> Option<Flow
         Some(OwnerLocation::Local) | None => PacketOrigin::Tun,
     };
     let origins = [origin(tuple.src), origin(tuple.dst)];
-    let forth = path::find(tables, origins[0], tuple.src, tuple.dst).ok()?;
-    path::find(tables, origins[1], tuple.dst, tuple.src).ok()?;
+    // The path of a flow that may be carried to an underlay address does not follow from its addresses.
+    let by_routes = |origin, src, dst| path::find(tables, origin, src, dst).ok().filter(|path| path.leg.is_none());
+    let forth = by_routes(origins[0], tuple.src, tuple.dst)?;
+    by_routes(origins[1], tuple.dst, tuple.src)?;
     let decision = tables.policy.decide_aged(tuple, (forth.from, forth.to), forth.labels, FlowAge::Established);
     let is_logged = match decision.by {
         DecidedBy::Rule(rule) => {

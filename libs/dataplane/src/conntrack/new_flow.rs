@@ -103,6 +103,7 @@ impl Conntrack {
         if direction == FlowDirection::Reply {
             entry.replied = true;
         }
+        entry.is_carried = packet.path.leg.is_some();
         entry.assured = is_mid_stream;
         if let ProtocolState::Tcp(track) = &mut entry.track {
             entry.assured = track.state == TcpState::Established;

@@ -32,6 +32,7 @@ const SHORT_GAP: Duration = Duration::from_secs(5);
 
 const REPLIED: u8 = 1;
 const ASSURED: u8 = 2;
+const CARRIED: u8 = 4;
 
 /// Which flows a pass writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -219,7 +220,8 @@ fn emit(entry: &FlowEntry, now: Tick, out: &mut Vec<u8>) {
         ProtocolState::Other | ProtocolState::Sctp(_) => 2,
         ProtocolState::Tcp(_) => 3,
     };
-    out.extend_from_slice(&[kind, mark(entry.replied, REPLIED) | mark(entry.assured, ASSURED)]);
+    let marks = mark(entry.replied, REPLIED) | mark(entry.assured, ASSURED) | mark(entry.is_carried, CARRIED);
+    out.extend_from_slice(&[kind, marks]);
     out.extend_from_slice(&entry.expires.saturating_sub(now).to_be_bytes());
     out.extend_from_slice(&now.wrapping_sub(entry.created).to_be_bytes());
     for traffic in entry.traffic {
@@ -262,7 +264,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<FlowEntry
         3 if is_tcp => ProtocolState::Tcp(TcpTrack::parse(take(&mut rest)?)?),
         _ => return None,
     };
-    if marks & !(REPLIED | ASSURED) != 0 {
+    if marks & !(REPLIED | ASSURED | CARRIED) != 0 {
         return None;
     }
     let replied = marks & REPLIED != 0;
@@ -276,6 +278,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<FlowEntry
     let mut entry = FlowEntry::new(original, track, now, NEVER_ASKED, u32::MAX);
     entry.restored = true;
     entry.replied = replied;
+    entry.is_carried = marks & CARRIED != 0;
     entry.assured = marks & ASSURED != 0 && agreed;
     entry.traffic = [0, 2].map(|at| TrafficCount { packets: numbers[at], bytes: numbers[at + 1] });
     // Its last packet set its expiry. Did that packet come more than a moment after the first?

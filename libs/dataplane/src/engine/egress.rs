@@ -1,6 +1,6 @@
 //! The paths of packets that go through an egress gateway.
 //!
-//! They are the one case in which a peer's packet is for the outside, or has a source that the peer does not own. A gateway takes only
+//! Here a peer's packet is for the outside, or has a source that the peer does not own. A gateway takes only
 //! the containers that use its address, and from the outside only replies pass. A connection that came in from outside is answered the
 //! way it came.
 
@@ -30,7 +30,7 @@ pub(super) fn path(
         (headers.dst, (EndClass::Outside, EndClass::Member))
     };
     let owner = tables.owner(container).filter(|_| tables.spoke(container).is_none())?;
-    let path = |exit| Ok(ResolvedPath { exit, from, to, labels: label_use(tables, [Some(owner), None]) });
+    let path = |exit| Ok(ResolvedPath { exit, from, to, labels: label_use(tables, [Some(owner), None]), leg: None });
     // A later fragment goes wherever the first one went.
     let is_later = headers.is_later_fragment();
     let is_reply = || conntrack.is_reply(headers, bytes, now);

@@ -109,7 +109,7 @@ pub(super) fn decide(
     if default == DefaultPolicy::Deny {
         return (FilterAction::Deny, DefaultReason::Deny);
     }
-    let stranger = default == DefaultPolicy::Members && matches!(from, EndClass::Foreign | EndClass::Outside);
+    let stranger = default == DefaultPolicy::Members && !matches!(from, EndClass::Host | EndClass::Member);
     match to {
         _ if stranger => (FilterAction::Reject, DefaultReason::Stranger),
         EndClass::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => {
@@ -139,7 +139,7 @@ mod tests {
     fn members_lets_members_talk_and_go_out_and_nothing_else() {
         for from in ENDS {
             for to in ENDS {
-                let member = matches!(from, EndClass::Host | EndClass::Member | EndClass::Behind);
+                let member = matches!(from, EndClass::Host | EndClass::Member);
                 let open = matches!(to, EndClass::Member | EndClass::Behind | EndClass::Outside);
                 let allowed = decide(DefaultPolicy::Members, protocol::TCP, from, to).0 == FilterAction::Allow;
                 assert_eq!(allowed, member && open, "{from:?} to {to:?}");

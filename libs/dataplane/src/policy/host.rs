@@ -8,16 +8,18 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_routing::networks::ClusterNetworks;
 use overlay_wire::Prefix;
+use overlay_wire::packet::protocol;
 use overlay_wire::policy::{
     DefaultPolicy, FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector,
 };
 
 use super::host_rule::{HostRule, LocalEnds, is_label, within_containers};
+use super::hosts::names_host;
 use super::pod_policy::{CompiledPodPolicy, KernelPath, PodGroup, PodsOnNode};
 use super::selector::{AddressSet, is_suspended};
 use super::{
-    FilterDecision, FlowTuple, HostResolver, ProxyPorts, PublishedPortTable, SenderRules, ServedPorts, default,
-    merge_port_ranges,
+    FilterDecision, FlowTuple, HostResolver, NetworkCallers, ProxyPorts, PublishedPortTable, SenderRules, ServedPorts,
+    default, merge_port_ranges,
 };
 use crate::end::EndClass;
 
@@ -56,6 +58,8 @@ pub struct HostPolicy {
     next_number: u32,
     /// Whether the host is a Kubernetes node.
     is_node: bool,
+    /// Its overlay addresses.
+    own_addresses: Vec<IpAddr>,
     /// For each [`KernelPath`].
     groups: [Vec<PodGroup>; 3],
     guarded: Vec<GuardedPorts>,
@@ -66,6 +70,7 @@ pub struct HostPolicy {
     confined: Vec<Prefix>,
     /// For the published ports that lead to this host's containers, and for those that lead elsewhere.
     senders: [SenderRules; 2],
+    networks: NetworkCallers,
 }
 
 impl HostPolicy {
@@ -105,6 +110,7 @@ impl HostPolicy {
 
     fn with_rules(self, set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
         let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..self };
+        policy.own_addresses = containers.iter().map(Prefix::host_address).collect();
         let ends = LocalEnds::new(set, hosts, containers);
         let awaited = &ends.awaited;
         policy.senders = SenderRules::for_local_and_remote_targets(set, &ends, self.is_node);
@@ -132,6 +138,8 @@ impl HostPolicy {
                 policy.add_guarded_ports(rule, sources, to.as_ref(), possible, containers);
             }
             let (Some(from), Some(to)) = (from, to) else { continue };
+            let (from_is_host, to_is_host) =
+                (is_host(&rule.from, &from, containers), is_host(&rule.to, &to, containers));
             let mut lines = vec![(from, to, rule.action, rule.options.clone())];
             // A container that may turn out to have the label is denied until its labels are known. If the rule would
             // allow it, the later rules decide in the meantime.
@@ -158,20 +166,92 @@ impl HostPolicy {
                         options: options.clone(),
                     });
                 };
+                // The host is at that end of these flows, whichever of its addresses it uses.
+                let called = if to_is_host { AddressSet::Any } else { to.clone() };
+                let caller = if from_is_host { AddressSet::Any } else { from.clone() };
+
                 // No proxy checks requests to the host itself. Those to containers go on to the daemon, which decides again.
                 if to_host && rule.options.http.is_some() && !rule.options.audit {
-                    keep(within_containers(&from, containers), to.clone(), FilterAction::Reject, |policy| {
+                    keep(within_containers(&from, containers), called, FilterAction::Reject, |policy| {
                         &mut policy.to_host
                     });
                 } else if to_host && !rule.leaves_connections() {
-                    keep(within_containers(&from, containers), to.clone(), action, |policy| &mut policy.to_host);
+                    keep(within_containers(&from, containers), called, action, |policy| &mut policy.to_host);
                 }
                 if from_host && !rule.leaves_connections() {
-                    keep(from, within_containers(&to, containers), action, |policy| &mut policy.to_container);
+                    keep(caller, within_containers(&to, containers), action, |policy| &mut policy.to_container);
                 }
             }
         }
         policy
+    }
+
+    /// Adds the rules for the networks that this host announces. It must come before the methods that open ports.
+    #[must_use]
+    pub fn with_networks(
+        mut self,
+        set: &PolicySet,
+        hosts: &impl HostResolver,
+        containers: &[Prefix],
+        announced: &[Prefix],
+    ) -> Self {
+        self.networks = NetworkCallers::new(announced.to_vec(), set.default);
+        let ends = LocalEnds::new(set, hosts, containers);
+        let rules = (0u32..).zip(&set.rules).filter(|(_, rule)| !announced.is_empty() && !is_suspended(rule, hosts));
+        for (number, rule) in rules {
+            let is_about_requests = rule.options.http.is_some() && !rule.options.audit;
+            let (Some(from), Some(to)) = (ends.resolve(&rule.from), ends.resolve(&rule.to)) else { continue };
+            if containers.iter().any(|own| to.contains(own.host_address()))
+                && (is_about_requests || !rule.leaves_connections())
+            {
+                self.networks.add(HostRule {
+                    number,
+                    action: if is_about_requests { FilterAction::Reject } else { rule.action },
+                    protocol: rule.protocol,
+                    ports: merge_port_ranges(&rule.ports),
+                    from: from.minimal(),
+                    to: to.minimal(),
+                    options: rule.options.clone(),
+                });
+            }
+        }
+        self
+    }
+
+    /// Opens the host to `trusted` ranges in those networks as to members, and the ports that the default opens to all of them.
+    #[must_use]
+    pub fn with_network_openings(mut self, trusted: &[Prefix], served: &ServedPorts, proxies: &ProxyPorts) -> Self {
+        let number = self.next_number;
+        for port in proxies.own() {
+            self.networks.open(number, "proxy", &AddressSet::Any, port.at);
+        }
+        if !default::admits(self.default, EndClass::Member) {
+            return self;
+        }
+
+        let trusted = AddressSet::Prefixes(trusted.to_vec()).minimal();
+        let admitted = if default::admits(self.default, EndClass::Behind) { &AddressSet::Any } else { &trusted };
+        for port in served.open() {
+            self.networks.open(number, "registered-instances", admitted, port);
+        }
+        for echo in [protocol::ICMP, protocol::ICMPV6] {
+            self.networks.add(HostRule {
+                number,
+                action: FilterAction::Allow,
+                protocol: RuleProtocol::Number(echo),
+                ports: Vec::new(),
+                from: trusted.clone(),
+                to: AddressSet::Any,
+                options: RuleOptions { name: Some("trusted-sources".to_owned()), ..RuleOptions::default() },
+            });
+        }
+        self
+    }
+
+    /// The policy from the networks that this host announces to its overlay addresses.
+    #[must_use]
+    pub fn networks(&self) -> &NetworkCallers {
+        &self.networks
     }
 
     /// Notes the ports that a rule about requests covers, at `to` and at the containers whose labels are awaited.
@@ -222,7 +302,11 @@ impl HostPolicy {
     #[must_use]
     pub fn with_served(mut self, served: &ServedPorts, networks: &ClusterNetworks) -> Self {
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
-            self.open_ports("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
+            // A port that is registered at the overlay address is open at all.
+            let at = ports[0].ip();
+            let length = if self.own_addresses.contains(&at) { 0 } else { Prefix::host(at).len() };
+            let to = Prefix::truncating(at, length).expect("both lengths fit the family");
+            self.open_ports("registered-instances", to, ports, networks);
         }
         self
     }
@@ -372,6 +456,11 @@ impl HostPolicy {
         };
         default::decide(self.default, protocol, from, to).0
     }
+}
+
+/// Whether a selector, which has resolved to `addresses`, names this host.
+pub(super) fn is_host(selector: &Selector, addresses: &AddressSet, containers: &[Prefix]) -> bool {
+    names_host(selector) && containers.iter().any(|own| addresses.contains(own.host_address()))
 }
 
 /// This host's blocks of internal networks.

@@ -12,9 +12,11 @@ pub(crate) mod domains;
 mod flow_events;
 mod host;
 mod host_rule;
+mod hosts;
 mod labels;
 mod learned_names;
 mod matcher;
+mod network_callers;
 mod networks;
 mod node;
 pub mod pod_policy;
@@ -52,9 +54,10 @@ pub use host::{GuardedPorts, HostDirection, HostPolicy};
 pub use host_rule::HostRule;
 pub use labels::LabelUse;
 pub use learned_names::LearnedAnswers;
+pub use network_callers::NetworkCallers;
 pub use node::KubernetesNode;
 pub use proxies::{ProxyPort, ProxyPorts};
-pub use published::{OpenPort, PublishedPortTable};
+pub use published::{OpenPort, PublishedPortTable, UnderlayPort};
 pub use queries::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
 pub use recorded::{FilteredEnd, RecordedFilter};
 pub use requests::RequestInspection;
@@ -65,6 +68,7 @@ pub use shadow::CompiledShadow;
 
 use crate::end::EndClass;
 use crate::reason::DropReason;
+use crate::underlay::UnderlayTable;
 use matcher::{RuleMatcher, RuleMatches};
 use networks::NetworkIndex;
 use pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
@@ -313,6 +317,9 @@ pub struct CompiledPolicy {
     devices: DeviceAccessTable,
     domain_context: domains::DomainContext,
     hosts: HashSet<IpAddr>,
+    underlay: Arc<UnderlayTable>,
+    /// The ranges that this host lets route into the overlay.
+    trusted_sources: Vec<Prefix>,
     node: Option<KubernetesNode>,
     pod_policy: Option<Arc<CompiledPodPolicy>>,
     /// The rules that allow something to or from a host, a network or a service by name.
@@ -447,6 +454,12 @@ impl CompiledPolicy {
         Self { proxies, ..self }
     }
 
+    /// Lets these ranges call in as members do, where they are in an announced network.
+    #[must_use]
+    pub fn with_trusted_sources(self, trusted_sources: Vec<Prefix>) -> Self {
+        Self { trusted_sources, ..self }
+    }
+
     /// Adds Kubernetes' connectivity guarantees, if this host is a node.
     #[must_use]
     pub fn with_node(self, node: Option<KubernetesNode>) -> Self {
@@ -559,12 +572,18 @@ impl CompiledPolicy {
         labels: LabelUse,
         age: FlowAge,
     ) -> FilterDecision {
+        let is_direct = ends.1 == EndClass::Host && self.is_to_direct_port(tuple);
+        let ends = if is_direct { (ends.0, EndClass::Behind) } else { ends };
+
         let mut decision = self.decide_connection(tuple, ends, labels, age);
         if ends.1 == EndClass::Host && Some(decision) == self.published_closed_refusal() {
             decision = self.decision_by_target(tuple, ends.0, labels).unwrap_or(decision);
         }
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.override_refusal(self, tuple, ends, labels, decision.by).unwrap_or(decision);
+        }
+        if !decision.allows() && ends == (EndClass::Member, EndClass::Host) {
+            decision = self.decision_by_domain(tuple, labels, decision.by).unwrap_or(decision);
         }
         if ends.1 == EndClass::Host && decision.allows() && decision.by != DecidedBy::Default(DefaultReason::DeviceHost)
         {
@@ -586,7 +605,7 @@ impl CompiledPolicy {
         labels: LabelUse,
         allowed_by: DecidedBy,
     ) -> Option<FilterDecision> {
-        let target = self.published.target_of(tuple)?;
+        let target = self.published_target(tuple)?;
         let to_target = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
         let decision = self.decide_connection(&to_target, (from, EndClass::Member), labels, FlowAge::New);
         let refusal =
@@ -627,7 +646,11 @@ impl CompiledPolicy {
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
             self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
-        self.first_decision(&matches, || self.stopped_by_pod_policy(tuple, age).unwrap_or_else(default_decision))
+        let decision =
+            self.first_decision(&matches, || self.stopped_by_pod_policy(tuple, age).unwrap_or_else(default_decision));
+
+        let by_host_name = self.decision_by_host_name(tuple, (from, to), labels);
+        by_host_name.filter(|named| named.by.precedes(decision.by)).unwrap_or(decision)
     }
 
     /// The decision of the first rule that matches, unless one before it might match and would decide otherwise.
@@ -691,15 +714,17 @@ impl CompiledPolicy {
     fn default_decision(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
         let allow = |reason| FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(reason) };
         let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
+        let is_trusted = from == EndClass::Behind && self.trusted_sources.iter().any(|it| it.contains(tuple.src));
+        let rights = if is_trusted { EndClass::Member } else { from };
         let may_reach_host = || {
             to == EndClass::Host
-                && default::admits(self.set.default, from)
+                && default::admits(self.set.default, rights)
                 && !self.networks.is_from_internal(tuple, from)
         };
         if let Some(decision) = self.decide_published(tuple, from, to) {
             return decision;
         }
-        if may_reach_host() && self.served.admits(tuple) {
+        if may_reach_host() && self.is_served(tuple) {
             return allow(DefaultReason::Served);
         }
         if may_reach_host() && is_pod(tuple.src) {
@@ -712,7 +737,7 @@ impl CompiledPolicy {
         {
             return allow(DefaultReason::Exposed);
         }
-        let (action, reason) = default::decide(self.set.default, tuple.protocol, from, to);
+        let (action, reason) = default::decide(self.set.default, tuple.protocol, rights, to);
         // Traffic that comes through this host belongs to no network, like the host itself.
         let are_in_different_networks =
             || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);

@@ -45,6 +45,11 @@ impl ProxyPorts {
         self.ports.iter().filter(|port| self.is_local(port.at.ip()))
     }
 
+    /// Whether a flow goes to a proxy's port at its host's overlay address.
+    pub(super) fn has(&self, tuple: &FlowTuple) -> bool {
+        tuple.protocol == protocol::TCP && self.ports.iter().any(|port| port.at == (tuple.dst, tuple.dst_port).into())
+    }
+
     /// The decision that takes the place of a refusal, if the flow is one to a proxy and may pass.
     #[cold]
     pub(super) fn override_refusal(
@@ -56,14 +61,20 @@ impl ProxyPorts {
         refusal: DecidedBy,
     ) -> Option<FilterDecision> {
         let (from, to) = ends;
+        let is_by_default = matches!(refusal, DecidedBy::Default(_));
+        let open = FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
+        let at_overlay = if to == EndClass::Host { policy.at_overlay_address(tuple) } else { *tuple };
+
+        // Such a network may call the same port at any other address of the host.
+        if ends == (EndClass::Behind, EndClass::Host) {
+            return (is_by_default && self.has(&at_overlay)).then_some(open);
+        }
         if tuple.protocol != protocol::TCP || from != EndClass::Member || policy.networks.is_from_internal(tuple, from)
         {
             return None;
         }
         let called = SocketAddr::new(tuple.dst, tuple.dst_port);
         let is_from_here = self.is_local(tuple.src);
-        let is_by_default = matches!(refusal, DecidedBy::Default(_));
-        let open = FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
 
         // Between this host and its own containers, the rules have seen the address that was called.
         if is_from_here && to == EndClass::Host {
@@ -73,13 +84,17 @@ impl ProxyPorts {
             return (is_by_default && self.own().any(is_called) && default::admits(policy.set.default, from))
                 .then_some(open);
         }
-        let port = self.ports.iter().find(|port| port.at == called)?;
+        let port = self.ports.iter().find(|port| port.at == SocketAddr::new(at_overlay.dst, tuple.dst_port))?;
         if self.internal.iter().any(|block| block.contains(tuple.src)) {
             return None;
         }
         // The container's own host has applied its default, and the port is open to the world.
         if is_by_default && to == EndClass::Host {
             return Some(open);
+        }
+        // A rule has refused the very address that was called.
+        if at_overlay != *tuple {
+            return None;
         }
 
         let labels = if is_from_here { LabelUse::Count } else { labels };

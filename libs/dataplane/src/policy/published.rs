@@ -13,12 +13,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::policy::{DefaultPolicy, FilterAction};
 
-use super::pod_policy::FlowAge;
+use super::pod_policy::{FlowAge, TRANSLATOR_PORTS};
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse};
 use crate::end::EndClass;
 
 /// One published port: protocol, address, port.
 pub type OpenPort = (u8, IpAddr, u16);
+
+/// A published port on a host's underlay addresses: the same at its overlay address, and the one address that it is bound to, if any.
+pub type UnderlayPort = (OpenPort, Option<IpAddr>);
 
 /// The published ports of this host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +34,8 @@ pub struct PublishedPortTable {
     exposed: Vec<OpenPort>,
     /// The target of each of `host`.
     target_by_host_port: BTreeMap<OpenPort, SocketAddr>,
+    /// The targets of the ports on the host's underlay addresses.
+    target_by_underlay_port: BTreeMap<UnderlayPort, SocketAddr>,
 }
 
 impl PublishedPortTable {
@@ -51,6 +56,7 @@ impl PublishedPortTable {
             snat_addresses,
             exposed: Vec::new(),
             target_by_host_port: BTreeMap::new(),
+            target_by_underlay_port: BTreeMap::new(),
         }
     }
 
@@ -60,9 +66,10 @@ impl PublishedPortTable {
         Self { target_by_host_port, ..self }
     }
 
-    /// The container to which the kernel leads a flow to a published port on the host's overlay addresses.
-    pub(super) fn target_of(&self, tuple: &FlowTuple) -> Option<SocketAddr> {
-        self.target_by_host_port.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied()
+    /// The same with the target of each port on the host's underlay addresses.
+    #[must_use]
+    pub fn with_underlay_leads(self, target_by_underlay_port: BTreeMap<UnderlayPort, SocketAddr>) -> Self {
+        Self { target_by_underlay_port, ..self }
     }
 
     /// The same with further destinations, to which a public address leads clients.
@@ -112,6 +119,7 @@ impl FromIterator<Self> for PublishedPortTable {
             all.snat_addresses.extend(host.snat_addresses);
             all.exposed.extend(host.exposed);
             all.target_by_host_port.extend(host.target_by_host_port);
+            all.target_by_underlay_port.extend(host.target_by_underlay_port);
         }
         for list in [&mut all.targets, &mut all.open_to_networks, &mut all.host, &mut all.exposed] {
             list.sort_unstable();
@@ -128,9 +136,24 @@ pub(super) fn refusal_without_rule(line: Option<u32>, default: DefaultPolicy) ->
 }
 
 impl CompiledPolicy {
+    /// The target to which the kernel leads a flow from a tunnel to a published port.
+    pub(super) fn published_target(&self, tuple: &FlowTuple) -> Option<SocketAddr> {
+        let Some(host) = self.underlay.host(tuple.dst) else {
+            return self.published.target_by_host_port.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied();
+        };
+        let port = (tuple.protocol, host.overlay?, tuple.dst_port);
+        let bound_to = |address| self.published.target_by_underlay_port.get(&(port, address)).copied();
+        bound_to(Some(tuple.dst)).or_else(|| bound_to(None))
+    }
+
     /// The decision on a flow to a published port that no rule matches. `None` leaves it to the default.
     pub(super) fn decide_published(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> Option<FilterDecision> {
-        if !self.published.admits(tuple, from, to) {
+        if !(self.published.admits(tuple, from, to) || to == EndClass::Host && self.published_target(tuple).is_some()) {
+            return None;
+        }
+
+        // The daemon masks some clients of services behind the same address as the kernel. They have called no published port.
+        if self.published.is_snat_address(tuple.src) && TRANSLATOR_PORTS.contains(&tuple.src_port) {
             return None;
         }
 
@@ -152,7 +175,7 @@ impl CompiledPolicy {
         from: EndClass,
         labels: LabelUse,
     ) -> Option<FilterDecision> {
-        let target = self.published.target_of(tuple)?;
+        let target = self.published_target(tuple)?;
         let to_target = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
         let decision = self.decide_connection(&to_target, (from, EndClass::Member), labels, FlowAge::New);
         Some(decision).filter(|decision| !matches!(decision.by, DecidedBy::Default(_)))
@@ -234,6 +257,16 @@ mod tests {
         }
         let public = policy("published closed").with_exposed(&[(6, ip(TARGET), 80)]);
         assert!(public.decide(&outside.0, EndClass::Outside, EndClass::Member).allows());
+    }
+
+    #[test]
+    fn client_of_a_service_gains_nothing_from_a_published_port() {
+        let allows = |src_port| {
+            let masked = FlowTuple { src_port, ..tuple("10.42.1.2", TARGET, 6, 80) };
+            policy("default deny").decide(&masked, EndClass::Member, EndClass::Member).allows()
+        };
+        assert!(!allows(TRANSLATOR_PORTS.start));
+        assert!(allows(TRANSLATOR_PORTS.end), "the kernel has judged this one");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
 
+use super::host::is_host;
 use super::host_rule::{HostRule, LocalEnds, within_containers};
 use super::selector::{AddressSet, is_suspended};
 use super::{FilterDecision, FlowTuple, HostResolver, merge_port_ranges, published};
@@ -68,11 +69,12 @@ impl SenderRules {
                 |selector| if refuses(rule) { ends.resolve_with_awaited(selector) } else { ends.resolve(selector) };
             let (Some(from), Some(to)) = (resolve(&rule.from), resolve(&rule.to)) else { continue };
 
+            let called = if is_host(&rule.to, &to, ends.containers) { AddressSet::Any } else { to.clone() };
             let [local, remote] = &mut both;
             let sender = ResolvedSender { number, rule, from: &from, containers: ends.containers };
-            local.add(&sender, &service_addresses, within_containers(&to, ends.containers), &to);
+            local.add(&sender, &service_addresses, within_containers(&to, ends.containers), &called);
             if !is_node {
-                remote.add(&sender, &host_addresses, outside_containers(&to, ends.containers), &to);
+                remote.add(&sender, &host_addresses, outside_containers(&to, ends.containers), &called);
             }
         }
 

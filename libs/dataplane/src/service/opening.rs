@@ -17,9 +17,10 @@ use super::outlier::note_failure;
 use super::table::{Backend, Frontend, FrontendClients};
 use super::tickets::MeshLeg;
 use crate::end::EndClass;
+use crate::party::PartyKind;
 use crate::path::label_use;
 use crate::policy::pod_policy::TRANSLATOR_PORTS;
-use crate::policy::{FilterDecision, FlowTuple};
+use crate::policy::{DecidedBy, DefaultReason, FilterDecision, FlowTuple};
 use crate::reason::DropReason;
 use crate::tables::OwnerLocation;
 
@@ -278,6 +279,13 @@ impl NatContext<'_> {
         let is_masked = match frontend.clients {
             // The gateway address has rights that a spoke lacks.
             _ if self.tables.spoke(src).is_some() => false,
+            // A network behind this host keeps its address wherever a rule or the default lets it call the backend itself.
+            FrontendClients::Outside | FrontendClients::OutsideMasked | FrontendClients::InsideAtExternalAddress
+                if self.tables.routed_party(src).kind == PartyKind::Network =>
+            {
+                let decision = self.tables.decide_new(&FlowTuple::between(protocol, client, backend));
+                decision.by == DecidedBy::Default(DefaultReason::Stranger)
+            }
             FrontendClients::OutsideMasked => true,
             FrontendClients::InsideAtExternalAddress => {
                 let tuple = FlowTuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
@@ -373,7 +381,8 @@ fn decide_to_host(context: NatContext<'_>, protocol: u8, client: SocketAddr, bac
         let labels = label_use(context.tables, [context.tables.next_hop(tuple.src), None]);
         return context.tables.policy.decide_with(&tuple, EndClass::Foreign, EndClass::Host, labels);
     }
-    context.tables.policy.decide(&tuple, EndClass::Member, EndClass::Host)
+    let is_network = context.tables.routed_party(tuple.src).kind == PartyKind::Network;
+    context.tables.policy.decide(&tuple, if is_network { EndClass::Behind } else { EndClass::Member }, EndClass::Host)
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows

@@ -256,6 +256,10 @@ impl<'a> ClusterModel<'a> {
             return FlowParty { address, host: Some(*owner), role };
         }
 
+        let in_overlay = self.tables.policy.underlay().host(address).and_then(|host| host.overlay);
+        if let Some(party) = in_overlay.map(|overlay| self.party(overlay)) {
+            return FlowParty { address, ..party };
+        }
         let has_address =
             |host: &ClusterHost<'_>| host.report.is_some_and(|report| report.addresses.contains(&address));
         if let Some((owner, _)) = self.hosts.iter().find(|(_, host)| has_address(host)) {
@@ -270,6 +274,20 @@ impl<'a> ClusterModel<'a> {
             .filter(contains_address)
             .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == FlowPartyKind::AnnouncedPeer));
         tunnel.map_or(FlowParty { address, host: None, role: FlowPartyKind::Outside }, |tunnel| tunnel.party(address))
+    }
+
+    /// The underlay addresses at which a source meets the filter of their host, in its family.
+    pub(crate) fn guarded_addresses(&self, from: FlowParty) -> impl Iterator<Item = IpAddr> + use<'_, 'a> {
+        let is_container = from.role == FlowPartyKind::Container && !self.tables.proxies.contains(&from.address);
+        let rib = &self.context.host.view.rib;
+        let all = self.tables.policy.underlay().addresses().filter(move |(address, host)| {
+            let Some(owner) = host.overlay.and_then(|overlay| rib.owner(overlay)) else { return false };
+            let is_through_tunnel = rib.owner(*address) == Some(owner) && from.host.is_some_and(|own| own != owner);
+            let is_between_nodes = self.tables.is_node && from.host != Some(owner) && owner == PrefixOwner::Local;
+            address.is_ipv4() == from.address.is_ipv4()
+                && (is_container && host.is_carried && !is_between_nodes || is_through_tunnel)
+        });
+        all.map(|(address, _)| address)
     }
 
     /// The pool and the ranges of virtual addresses. No client outside the overlay has an address in them.

@@ -89,8 +89,11 @@ impl ClusterModel<'_> {
 
         let tuple = flow.tuple();
         let labels = self.label_use(flow);
-        let first = flow.ends_at(from.host.or(to.host));
+        let mut first = flow.ends_at(from.host.or(to.host));
         let last = flow.ends_at(to.host.or(from.host));
+        if to.role == FlowPartyKind::Host && first != last && self.tables.policy.underlay().host(to.address).is_some() {
+            first.1 = EndClass::Outside;
+        }
 
         // The first host takes another host for a container. Only the last one knows that its proxy or its owner opens a port.
         let mut decision = filter.decide_with(&tuple, first.0, first.1, labels);
@@ -134,7 +137,7 @@ impl ClusterModel<'_> {
     /// Labels count for nothing over GRE and IPIP. This host knows that of its own links, and of the foreign peers of all hosts.
     fn label_use(&self, SampleFlow { from, to, .. }: SampleFlow) -> LabelUse {
         let is_plain_member = |party: FlowParty| {
-            let route = self.tables.owner(party.address);
+            let route = self.tables.party(party.address).location;
             matches!(route, Some(overlay_dataplane::OwnerLocation::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
         };
         let is_plain_peer = |party: FlowParty| {

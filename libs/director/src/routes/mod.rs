@@ -33,7 +33,7 @@ use crate::memory::NameMemoryUpdater;
 use crate::rules::{OverlayState, PolicyNames, host_policy};
 use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
-use crate::{ClusterView, DirectorStep, HostKind, PeerTable};
+use crate::{ClusterView, DirectorStep, HostKind, PeerTable, underlay};
 
 #[derive(Debug, Default)]
 pub(crate) struct RouteManager {
@@ -86,7 +86,8 @@ impl RouteManager {
         context.scheduler.mark_if(devices.served_here().ne(self.view.devices.served_here()), DirectorStep::Zone);
         let BuiltRoutes { mut snapshot, plain, learned, hosts } =
             builder::build(context, &member_inputs(context, &members), &devices, kubernetes);
-        self.memory.update(context, &members, policy, &services.watched.catalogue);
+        let (underlay, carried) = underlay::build(context, &members, &learned.announced, &self.memory.current.underlay);
+        self.memory.update(context, &members, policy, &services.watched.catalogue, carried);
         let withheld = self.memory.withheld_names(context, &members);
         let gossip = &*context.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.address_labels());
@@ -111,6 +112,8 @@ impl RouteManager {
             .with_node(node)
             .with_networks(&networks)
             .with_hosts(hosts)
+            .with_underlay(underlay)
+            .with_trusted_sources(config.plumbing.trusted_sources.clone())
             .with_devices(device_table)
             .with_proxies(context.inputs.proxies.ports(config, &self.memory.current));
         snapshot.tables.proxies = [&context.inputs.proxies.addresses[..], &context.inputs.mesh.proxies].concat();
@@ -193,13 +196,14 @@ fn matters(event: &GossipEvent) -> bool {
     match event {
         // Records of other kinds cause events of their own if they change anything.
         GossipEvent::RecordChanged { key } => {
-            matches!(key.kind, RecordKind::HOST | RecordKind::CERTIFICATE | RecordKind::REISSUED)
+            matches!(key.kind, RecordKind::HOST | RecordKind::CERTIFICATE | RecordKind::REISSUED | RecordKind::UNDERLAY)
         }
         GossipEvent::MemberUp { .. }
         | GossipEvent::MemberDegraded { .. }
         | GossipEvent::MemberDown { .. }
         | GossipEvent::KeysChanged { .. }
         | GossipEvent::ChannelsChanged
+        | GossipEvent::AddressProven { .. }
         | GossipEvent::WireguardKeyProven { .. }
         | GossipEvent::EndpointChanged { .. }
         | GossipEvent::OwnAddressChanged { .. }

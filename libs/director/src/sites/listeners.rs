@@ -1,7 +1,7 @@
 //! The addresses and ports at which each host of a proxy serves its sites, as this host's containers call them.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::ProxyRunState;
 use overlay_routing::ownership::PrefixOwner;
@@ -33,6 +33,18 @@ pub(super) fn assemble(
         }
     }
     listeners
+}
+
+/// The ports of this host's running proxies that take no containers through the overlay.
+pub(super) fn direct_ports(proxies: &[PlannedProxy], here: &SiteContext<'_>) -> Vec<SocketAddr> {
+    let mut ports = Vec::new();
+    for proxy in proxies {
+        let own = proxy.hosts.iter().filter(|host| host.id == Some(here.own) && host.run == ProxyRunState::Running);
+        for state in own.filter(|host| !takes_containers(proxy, host)).map(|host| &host.presence.state) {
+            ports.extend(state.listens_at.into_iter().flat_map(|ip| state.ports.map(|port| SocketAddr::new(ip, port))));
+        }
+    }
+    ports
 }
 
 /// Whether the proxy listens at its host's overlay address. It must not choose the ports, or it could open any of its host.

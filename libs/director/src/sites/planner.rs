@@ -111,6 +111,7 @@ impl SitePlanner {
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
+        plan.facts.direct_ports = listeners::direct_ports(&proxies, &here);
         plan.facts.confirmed_devices = devices::confirmed_devices(&proxies, &here);
         plan.add_hidden_names(&here.config.overlay.pool);
         if let Some(filter) = &inputs.device_filter {

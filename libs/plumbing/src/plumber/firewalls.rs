@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{PortProtocol, Problem};
 use overlay_formats::ruleset;
+use overlay_wire::gossip::underlay::DirectPorts;
 
 use super::publish::PortPublisher;
 use super::shortcut::ShortcutReconciler;
@@ -27,6 +28,8 @@ pub(super) struct ForeignFirewalls {
     /// Whether they drop traffic that every host needs.
     block_overlay: bool,
     tracking: UnderlayTracking,
+    /// The ports of this host that they forward.
+    forwarded: Vec<DirectPorts>,
     /// The families that the host has forwarded for the overlay alone at some time since the daemon started.
     ever_overlay_only: BTreeSet<IpFamily>,
 }
@@ -64,6 +67,7 @@ impl ForeignFirewalls {
             evaluated: None,
             block_overlay: false,
             tracking: config.underlay_tracking,
+            forwarded: Vec::new(),
             ever_overlay_only: BTreeSet::new(),
             config,
         }
@@ -72,6 +76,11 @@ impl ForeignFirewalls {
     /// Says whether the kernel must track our underlay datagrams, which another firewall may depend on.
     pub(super) fn tracking(&self) -> UnderlayTracking {
         self.tracking
+    }
+
+    /// Returns the ports of this host that other programs forward, such as to their containers.
+    pub(super) fn forwarded(&self) -> &[DirectPorts] {
+        &self.forwarded
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
@@ -113,6 +122,10 @@ impl ForeignFirewalls {
         self.listing = listing;
         self.evaluated = None;
         problems.extend(closed);
+        match firewall::forwarded_ports::find(&chains, ours, self.config.is_node) {
+            Ok(forwarded) => self.forwarded = forwarded,
+            Err(error) => problems.push(Problem::from(&error)),
+        }
         problems.extend(firewall::saved::find_problems(ours));
         problems
     }

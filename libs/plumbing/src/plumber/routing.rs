@@ -69,6 +69,11 @@ impl RouteReconciler {
         &self.virtuals
     }
 
+    /// Returns the addresses of the host's interfaces that are up, each with its interface.
+    pub(super) fn live_addresses(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        self.host_networks.live_addresses()
+    }
+
     /// Returns the host's addresses outside the overlay.
     pub(super) fn host_addresses(&self) -> &[IpAddr] {
         self.host_networks.addresses()

@@ -8,6 +8,7 @@
 //! | outside | kept | the host's overlay address |
 //! | a container of this host, also one on another engine's bridge | the service address | the host's overlay address |
 //! | another host, by this host's overlay address | the host's overlay address | not carried on |
+//! | another host's container, by an underlay address | the host's overlay address | the host's overlay address |
 //! | this host | kept, or the host's overlay address instead of 127.0.0.0/8 | the host's overlay address |
 //!
 //! So containers' packets cross the TUN and the filter like all others, and each reply returns to the kernel that
@@ -220,6 +221,9 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
         }
         line(text, 2, format_args!("oifname \"{tun}\" {family} daddr != {{ {own} }} snat {family} to {host}"));
         line(text, 2, format_args!("iifname \"{tun}\" {family} daddr {{ {own} }} snat {family} to {host}"));
+        // A machine in the host's network knows no route to the overlay.
+        let pool = config.pool.iter().filter(|range| range.is_ipv4() == ipv4);
+        pool.for_each(|range| line(text, 2, format_args!("iifname \"{tun}\" {family} saddr {range} masquerade")));
         line(text, 2, format_args!("snat {family} to {family} saddr"));
     }
     line(text, 1, format_args!("}}"));

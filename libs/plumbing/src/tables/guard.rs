@@ -69,6 +69,7 @@ pub(crate) fn script_with_transit(
     forward_chain(&mut text, config, attachments, &exceptions, transit);
     bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
+    redirect_chain(&mut text, config);
     diverted_chains(&mut text, config);
     nat_chain(&mut text, config, &[flannel.nat, border.nat].concat());
     line(&mut text, 0, format_args!("}}"));
@@ -244,6 +245,13 @@ fn forward_chain(
     for content in exceptions {
         line(text, 1, format_args!("{content}"));
     }
+    // A call that was carried to an underlay address may find a published port that leads on to another host. On a node,
+    // kube-proxy's translations would look the same.
+    if !config.is_node {
+        let hairpin = format!("iifname \"{tun}\" oifname \"{tun}\" ct status & dnat == dnat ct original");
+        line(text, 2, format_args!("{hairpin} ip daddr != @overlay4 accept"));
+        line(text, 2, format_args!("{hairpin} ip6 daddr != @overlay6 accept"));
+    }
     let lines = [
         format!("  iifname \"{tun}\" oifname \"{tun}\" counter drop comment \"overlay packet with no way out\""),
         format!("  iifgroup {group} oifname != \"{tun}\" counter drop comment \"container packet around the filter\""),
@@ -284,8 +292,12 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
         );
     }
     line(text, 1, format_args!("}}"));
-    // The kernel would tell the sender to go there directly, because the packet leaves by the interface on which it came.
-    line(text, 1, format_args!("chain gateway_redirects {{"));
+}
+
+/// When a packet goes back into the TUN, the kernel would tell its sender to go there directly.
+fn redirect_chain(text: &mut String, config: &PlumbingConfig) {
+    let tun = &config.interface;
+    line(text, 1, format_args!("chain redirects {{"));
     line(text, 2, format_args!("type filter hook output priority filter; policy accept;"));
     line(text, 2, format_args!("oifname \"{tun}\" icmp type redirect drop"));
     line(text, 2, format_args!("oifname \"{tun}\" icmpv6 type nd-redirect drop"));

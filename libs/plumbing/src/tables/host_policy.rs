@@ -15,6 +15,7 @@
 //! Lists of prefixes or ports are named sets, one for all rules with the same list: thousands of anonymous sets take the
 //! kernel many seconds.
 
+mod networks;
 mod pod_policy;
 mod senders;
 mod translated;
@@ -25,8 +26,8 @@ use std::net::IpAddr;
 
 use overlay_dataplane::policy::pod_policy::KernelPath;
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
-use overlay_wire::Prefix;
 use overlay_wire::policy::{FilterAction, PortRange, RuleProtocol};
+use overlay_wire::{Prefix, metadata};
 
 pub(crate) use self::senders::PublishedPortCallers;
 use super::{guard, guarded};
@@ -52,11 +53,11 @@ const ICMP_ERRORS: [&str; 2] = [
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
 ];
 
-/// Addresses that never belong on the overlay, as in the packet path: unspecified, loopback, link-local (with metadata),
-/// multicast and reserved; for IPv6 also embedded IPv4, discard-only, a metadata service, and site-local.
+/// Addresses that never belong on the overlay, as in the packet path: unspecified, loopback, link-local,
+/// multicast and reserved; for IPv6 also embedded IPv4, discard-only and site-local.
 const FORBIDDEN_RANGES: [(&str, &str); 2] = [
     ("ip", "{ 0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3 }"),
-    ("ip6", "{ ::/80, 100::/64, fd00:ec2::254, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
+    ("ip6", "{ ::/80, 100::/64, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
 
 /// The same on a node, where add-ons listen at link-local addresses. This table sees only the node's own addresses.
@@ -139,6 +140,7 @@ pub(crate) fn script_after(
         untracked_chain(&mut chains, &mut sets, policy);
     }
     bridge_chains(&mut chains, &mut sets, config, policy);
+    networks::chains(&mut chains, &mut sets, config, policy);
     translated::public_chain(&mut chains, &mut sets, policy);
     translated::published_chains(&mut chains, &mut sets, config, policy);
     if let Some(callers) = callers {
@@ -153,7 +155,7 @@ pub(crate) fn script_after(
     text.push_str(&sets.text);
     line(&mut text, 1, format_args!("{}", query_port_set()));
     // A chain must be defined before any that jumps to it.
-    refusal(&mut text, if policy.is_node() { FORBIDDEN_RANGES_ON_NODE } else { FORBIDDEN_RANGES });
+    refusal(&mut text, &forbidden_addresses(config, policy));
     let mut stamp = DefaultHasher::new();
     // Flows that pass a pod's ingress policy are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
@@ -184,7 +186,18 @@ fn lines(text: &mut String, contents: &[String]) {
     }
 }
 
-fn refusal(text: &mut String, never: [(&str, &str); 2]) {
+/// The addresses that no flow may have, each with its family.
+fn forbidden_addresses(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<(&'static str, String)> {
+    let ranges = if policy.is_node() { FORBIDDEN_RANGES_ON_NODE } else { FORBIDDEN_RANGES };
+    let mut forbidden = Vec::from(ranges.map(|(family, ranges)| (family, ranges.to_owned())));
+
+    let is_in_pool = |address| config.pool.iter().chain(&config.own_prefixes).any(|range| range.contains(address));
+    let services = metadata::ADDRESSES.into_iter().filter(|address| !policy.is_node() && !is_in_pool(*address));
+    forbidden.extend(services.map(|address| (translated::family(address), address.to_string())));
+    forbidden
+}
+
+fn refusal(text: &mut String, never: &[(&str, String)]) {
     let never = never.iter().flat_map(|(family, addresses)| {
         ["saddr", "daddr"]
             .map(|end| format!("  {family} {end} {addresses} counter drop comment \"never on the overlay\""))

@@ -175,6 +175,10 @@ impl Gossip {
 
     fn handle_path_ack(&mut self, host: HostId, from: DatagramPath, answer: (u64, Option<SocketAddr>), now: Instant) {
         let (transport, (nonce, observed)) = (&mut self.transport, answer);
+        if self.address_proofs.handle_ack(transport, host, nonce, now) {
+            return;
+        }
+
         let probe = transport.peers.get_mut(&host).and_then(|peer| peer.indirect.take_probe(nonce, from, now));
         match (from, probe) {
             (DatagramPath::IndirectPath(found), Some(probe))

@@ -113,6 +113,7 @@ impl Gossip {
         self.relays_tick(now);
         self.tables.update_silent_gateways(&self.transport.peers, now);
         paths::shared_link_tick(&mut self.transport, &self.links, now);
+        self.address_proofs.tick(&mut self.transport, now);
         paths::return_tick(&mut self.transport, now);
         paths::keepalive_tick(&mut self.transport, &self.reflexive, &self.publisher.own().endpoints, now);
     }

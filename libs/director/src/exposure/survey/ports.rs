@@ -98,10 +98,7 @@ impl ClusterModel<'_> {
         }
 
         if from.host == Some(hosted.host) && from.role == FlowPartyKind::Host {
-            // No default closes a port to its own host.
-            let verdict = self.judge(direct);
-            let is_open = verdict.is_open || matches!(verdict.by, Some(DecidedBy::Default(_)));
-            return vec![(direct, SampleVerdict { is_open, ..verdict })];
+            return vec![judged(direct)];
         }
         if at.ip().is_loopback() {
             return Vec::new();
@@ -121,6 +118,14 @@ impl ClusterModel<'_> {
             let flow = SampleFlow { to: self.party(own), port: at.port(), ..direct };
             verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
         }
+        let is_of_host = |address: &IpAddr| self.party(*address).host == Some(hosted.host);
+        let carried: Vec<IpAddr> = self.guarded_addresses(from).filter(is_of_host).collect();
+        let at_underlay = carried.iter().filter(|address| is_bound(address));
+        verdicts.extend(at_underlay.map(|own| judged(SampleFlow { to: self.party(*own), port: at.port(), ..direct })));
+        if is_container && !carried.is_empty() {
+            return verdicts;
+        }
+
         // Outside the overlay, the port sees an address of the caller's host.
         let addresses_of = |owner: Option<PrefixOwner>| {
             let report = owner.and_then(|owner| self.hosts[&owner].report);

@@ -174,6 +174,7 @@ impl ExposureSurvey<'_> {
         let pod_policy_splits = TrafficSplitPoints::of_pod_policy(&cluster.tables.policy);
 
         let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
+        let hosts = hosts.chain(cluster.guarded_addresses(from));
         let devices =
             cluster.external_sources().filter(|it| it.role == FlowPartyKind::Device).map(|it| it.prefix.addr());
         let others =
@@ -347,6 +348,9 @@ impl ExposureSurvey<'_> {
         let split_points = self.filters().flat_map(|filter| {
             filter.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to)).chain(pod_policy_blocks(filter))
         });
+        // A host has rows of its own.
+        let of_hosts = BTreeSet::from_iter(cluster.guarded_addresses(from).map(Prefix::host));
+        let split_points = split_points.filter(|prefix| !of_hosts.contains(prefix));
         let mut excluded = cluster.overlay_ranges();
         let tunnels = cluster.external_sources().filter(|source| source.role != FlowPartyKind::Outside);
         excluded.extend(tunnels.map(|source| source.prefix).filter(|other| other.len() > whole.len()));

@@ -600,6 +600,6 @@ fn one_more_container_changes_as_much_of_a_long_policy_as_of_a_short_one_and_all
 #[test]
 fn refusal_is_spelled_so_that_old_nft_reads_it() {
     let mut text = String::new();
-    refusal(&mut text, FORBIDDEN_RANGES);
+    refusal(&mut text, &[]);
     assert!(text.contains("reject with icmpx type admin-prohibited"), "{text}");
 }

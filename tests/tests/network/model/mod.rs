@@ -1,0 +1,89 @@
+//! The model at the top of the policy's reference, tested with real packets.
+//!
+//! Each kind of sender calls each address of each kind of target, under seeded policies. The [`oracle`] says what must happen, and
+//! the packet, `trace`, `policy test` and `exposure` must all agree with it.
+
+mod calls;
+mod oracle;
+mod tools;
+mod underlay;
+mod world;
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::Binaries;
+use overlay_tests::Laptop;
+
+use self::oracle::{Call, Policy};
+use self::world::World;
+
+/// One call in so many is also put to `trace` and `policy test` in the gate.
+const GATE_SAMPLE: usize = 5;
+
+fn world(subject: &str, encapsulation: &'static str) -> Result<Option<World>> {
+    if !Laptop::can_use(subject) {
+        return Ok(None);
+    }
+    World::start(subject, Binaries::for_tests()?, encapsulation).map(Some)
+}
+
+/// Applies each policy, and compares. The tools are asked about every `step`th call.
+fn check(world: &World, policies: impl IntoIterator<Item = Policy>, step: usize) -> Result<()> {
+    let _logs = world.lab().logs_on_failure();
+    let all = oracle::calls(world.families());
+
+    for (round, policy) in policies.into_iter().enumerate() {
+        world.apply(&policy)?;
+        let expected: Vec<(Call, bool)> =
+            all.iter().filter_map(|call| Some((*call, policy.passes(call, world.is_authenticated())?))).collect();
+        ensure!(expected.iter().any(|(_, passes)| *passes) && expected.iter().any(|(_, passes)| !passes));
+
+        let mut faults = calls::disagreements(world, &expected)?;
+        for (call, passes) in expected.iter().skip(round % step).step_by(step) {
+            faults.extend(tools::of_trace(world, call, *passes)?);
+            faults.extend(tools::of_policy_test(world, call, *passes)?);
+        }
+        faults.extend(tools::of_exposure(world, &expected)?);
+
+        let text = world.text(&policy);
+        ensure!(
+            faults.is_empty(),
+            "{} disagreements on {} calls under\n{text}\n{}",
+            faults.len(),
+            expected.len(),
+            faults.join("\n")
+        );
+    }
+    Ok(())
+}
+
+fn all_policies(seeds: std::ops::Range<u64>) -> impl Iterator<Item = Policy> {
+    Policy::defaults().into_iter().chain([Policy::of_known_faults()]).chain(seeds.map(Policy::seeded))
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn sample_agrees_with_the_oracle() -> Result<()> {
+    let Some(world) = world("model", "wireguard")? else { return Ok(()) };
+    check(&world, all_policies(0..2), GATE_SAMPLE)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn whole_agrees_over_wireguard() -> Result<()> {
+    let Some(world) = world("modelw", "wireguard")? else { return Ok(()) };
+    check(&world, all_policies(0..9), 1)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn whole_agrees_over_gre() -> Result<()> {
+    let Some(world) = world("modelg", "gre")? else { return Ok(()) };
+    check(&world, all_policies(9..15), 1)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn whole_agrees_over_ipip() -> Result<()> {
+    let Some(world) = world("modeli", "ipip")? else { return Ok(()) };
+    check(&world, all_policies(15..21), 1)
+}
