@@ -128,6 +128,7 @@ pub(crate) fn endpoint_of(lease: &EndpointLease) -> EndpointInfo {
         owner: None,
         network: lease.network.clone(),
         labels: LabelSet::new(),
+        weak_labels: None,
         names: Vec::new(),
     }
 }

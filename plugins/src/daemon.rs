@@ -12,7 +12,7 @@ use overlay_control::api::{
     PublishRequest, PublishedPort, RememberedAddress, call,
 };
 use overlay_control::{Call, Code, ControlClient, ControlError};
-use overlay_wire::gossip::LabelSet;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 
 use crate::attach::{Namespace, RoutePlan, RouteQuery};
 use crate::dns_names;
@@ -164,8 +164,9 @@ impl DaemonSession {
     }
 
     /// Gives an endpoint the labels that it was prepared without.
-    pub(crate) fn label(&mut self, endpoint: &str, labels: LabelSet) -> Result<(), ControlError> {
-        let change = LabelChange { endpoint: endpoint.to_owned(), set: labels, remove: Vec::new() };
+    pub(crate) fn label(&mut self, endpoint: &str, labels: LabelSet, weak: WeakLabels) -> Result<(), ControlError> {
+        let change =
+            LabelChange { endpoint: endpoint.to_owned(), set: labels, remove: Vec::new(), weak_labels: Some(weak) };
         self.call(call::EndpointLabel(change)).map(drop)
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct LinkSpec {
     pub(crate) mac: Option<String>,
     /// Its names in DNS.
     pub(crate) names: Vec<String>,
-    /// The reasons why some of its labels are not in the request.
+    /// The reasons why some of its labels are only weak.
     pub(crate) labels_left_out: Vec<String>,
     /// The container's limits on sending and receiving.
     pub(crate) limits: Option<(LimitRate, LimitRate)>,
@@ -134,7 +134,7 @@ pub(crate) fn supply(control: DaemonAccess<'_>, spec: &LinkSpec) -> Result<(), L
     let Some(link) = known.iter().find(|one| one.name == request.name && one.netns == request.netns) else {
         return Ok(());
     };
-    daemon.label(&link.name, request.labels.clone())?;
+    daemon.label(&link.name, request.labels.clone(), request.weak_labels.clone().unwrap_or_default())?;
     daemon.omit(&link.name, OmittedPart::Labels, &spec.labels_left_out)?;
     let refused = claims.instances(&link.addresses).refused;
     if !refused.is_empty() {

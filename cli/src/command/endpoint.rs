@@ -7,9 +7,9 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RoutePlan, RouteQuery};
-use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 
 use self::containers::{COLUMN, LocalContainers, WithContainer, change_links};
 use super::{Context, not_listed};
@@ -103,6 +103,10 @@ fn show(context: &mut Context<'_>, endpoint: EndpointInfo) -> Result<(), CliErro
         ("owner", units::or_dash(endpoint.owner)),
         ("labels", units::pairs(&endpoint.labels)),
     ]);
+    if let Some(weak) = endpoint.weak_labels.filter(|weak| !weak.is_empty()) {
+        let listed = Vec::from_iter(weak.entries().map(String::as_str)).join(",");
+        fields.push(("weak", format!("{listed} (only `deny` and `reject` match these labels)")));
+    }
     context.output.fields(&format!("endpoint {}: {}", endpoint.name, state(endpoint.state)), &fields)
 }
 
@@ -111,6 +115,15 @@ fn state(state: EndpointState) -> &'static str {
         EndpointState::Prepared => "prepared",
         EndpointState::Attached => "attached",
         EndpointState::Gone => "gone",
+    }
+}
+
+/// An image brings too many weak labels for a table, so only `endpoint show` lists them.
+fn labels_cell(endpoint: &EndpointInfo) -> String {
+    let real = units::pairs(&endpoint.labels);
+    match endpoint.weak_labels.iter().flat_map(WeakLabels::entries).count() {
+        0 => real,
+        count => format!("{real} (+{count} weak)"),
     }
 }
 
@@ -139,7 +152,7 @@ fn table(endpoints: &[EndpointInfo]) -> TextTable {
             endpoint.host_interface.clone(),
             endpoint.interface.clone(),
             endpoint.netns.clone(),
-            units::pairs(&endpoint.labels),
+            labels_cell(endpoint),
         ]);
     }
     table
@@ -168,6 +181,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAddArgs) -> CliResult {
         owner: None,
         network: add.network,
         labels: labels(add.labels)?,
+        weak_labels: None,
         labels_awaited: false,
         ..EndpointRequest::default()
     };
@@ -220,7 +234,7 @@ fn change(endpoint: String, args: Vec<String>) -> Result<LabelChange, ApiError> 
         _ => Err(no_label(&word, "a label is KEY=VALUE, and KEY- removes it")),
     };
     let remove = taken.into_iter().map(key).collect::<Result<_, _>>()?;
-    Ok(LabelChange { endpoint, set: labels(given)?, remove })
+    Ok(LabelChange { endpoint, set: labels(given)?, remove, weak_labels: None })
 }
 
 fn no_label(word: &str, why: &str) -> ApiError {

@@ -220,6 +220,7 @@ mod tests {
             owner: Some("docker/shop".to_owned()),
             network: None,
             labels: Default::default(),
+            weak_labels: None,
             names: names.iter().map(ToString::to_string).collect(),
         };
         let links = [

@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState, PROXY_NAME};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::LabelSet;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +82,9 @@ pub struct Lease {
     /// Its labels.
     #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
     pub labels: LabelSet,
+    /// Its weak labels, if its engine has reported them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weak_labels: Option<WeakLabels>,
     /// Whether its labels are still pending.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
@@ -148,6 +151,7 @@ impl Lease {
             owner: self.owner.clone(),
             network: self.network.clone(),
             labels: self.labels.clone(),
+            weak_labels: self.weak_labels.clone(),
             names: Vec::new(),
         }
     }
@@ -192,7 +196,7 @@ pub fn unix(now: SystemTime) -> u64 {
 /// The labels of this host's containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnLabels {
-    /// By address; those without labels too.
+    /// The real and the weak ones by address, also for containers that have none.
     pub known: BTreeMap<IpAddr, Arc<LabelSet>>,
     /// Addresses whose labels are still pending.
     pub awaited: BTreeSet<IpAddr>,
@@ -211,7 +215,7 @@ impl OwnLabels {
         if lease.labels_awaited {
             self.awaited.extend(&lease.addresses);
         } else {
-            let labels = Arc::new(lease.labels.clone());
+            let labels = Arc::new(lease.weak_labels.clone().unwrap_or_default().joined_with(lease.labels.clone()));
             self.known.extend(lease.addresses.iter().map(|address| (*address, Arc::clone(&labels))));
         }
     }
@@ -503,6 +507,7 @@ mod tests {
             is_return: false,
             network: None,
             labels: LabelSet::new(),
+            weak_labels: None,
             labels_awaited: false,
             pod_uid: None,
             bridge: None,
@@ -538,6 +543,20 @@ mod tests {
         store.save(lease("a", LeaseState::Committed)).unwrap();
         let labels = store.labels();
         assert!(labels.known[&address].is_empty() && labels.awaited.is_empty());
+    }
+
+    #[test]
+    fn weak_labels_are_saved_apart_from_the_real_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let weak = WeakLabels::from(vec!["role=agent".to_owned()]);
+        let saved = Lease { weak_labels: Some(weak.clone()), ..lease("a", LeaseState::Committed) };
+        LeaseStore::open(dir.path()).unwrap().save(saved.clone()).unwrap();
+
+        let labels = LeaseStore::open(dir.path()).unwrap().labels();
+        assert_eq!(WeakLabels::split(&labels.known[&saved.addresses[0]]), (LabelSet::new(), weak));
+        let file: serde_json::Value =
+            serde_json::from_slice(&fs::read(dir.path().join("leases/ova.json")).unwrap()).unwrap();
+        assert_eq!((file.get("labels"), &file["weak_labels"]), (None, &serde_json::json!(["role=agent"])));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::environment::CniEnvironment;
 use super::error::{self, CniError};
 use super::{labels, names, result, services};
 use crate::attach::{Namespace, NamespaceLock};
+use crate::container_labels::RuleLabelSet;
 use crate::daemon::DaemonSession;
 use crate::identity;
 use crate::link::claims::{HostPortMapping, LinkClaims};
@@ -62,7 +63,7 @@ fn add(config: &NetworkConfig, environment: &CniEnvironment) -> Result<Value, Cn
     let limits = config.bandwidth()?;
     let socket = config.socket();
     let control = control(config, &socket);
-    let (labels, labels_left_out) = labels::of(config, environment)?;
+    let RuleLabelSet { real: labels, weak, left_out: labels_left_out } = labels::of(config, environment)?;
     let request = EndpointRequest {
         name: naming::endpoint(&config.name, container, interface),
         interface: interface.to_owned(),
@@ -73,6 +74,7 @@ fn add(config: &NetworkConfig, environment: &CniEnvironment) -> Result<Value, Cn
         engine: None,
         network: config.network()?,
         labels,
+        weak_labels: Some(weak).filter(|weak| !weak.is_empty()),
         labels_awaited: false,
         pod_uid: environment.argument("K8S_POD_UID").filter(|uid| !uid.is_empty()).map(str::to_owned),
         // Half of the budget is left for attaching.

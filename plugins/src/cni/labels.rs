@@ -3,11 +3,10 @@
 //! Labels are read from the most general source to the most specific, and later ones override earlier ones: the
 //! configuration's `labels`, which apply to all containers of the list; the engine's pairs in `CNI_ARGS`; and
 //! `args.cni.labels`. A pod's `overlay/labels` annotation can add labels but not override any, or anyone allowed to
-//! create pods in one namespace could claim to be in another. A label that the rule language cannot express is skipped
+//! create pods in one namespace could claim to be in another. Such a label is only weak. A label that the rule language cannot express is skipped
 //! if the engine chose it, and rejected if a person wrote it.
 
-use overlay_wire::gossip::LabelSet;
-use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES, check_labels};
+use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 use overlay_wire::policy::is_label;
 use serde_json::{Map, Value};
@@ -15,6 +14,7 @@ use serde_json::{Map, Value};
 use super::config::NetworkConfig;
 use super::environment::CniEnvironment;
 use super::error::{self, CniError};
+use crate::container_labels::RuleLabelSet;
 use crate::service_labels::PREFIX;
 
 /// Arguments that do not describe the container: instructions to plugins, and ids that no one would put in a rule.
@@ -27,48 +27,34 @@ const ENGINE: &str = "K8S_";
 /// The annotation with labels, as `role=web,tier=front`.
 const ANNOTATION: &str = "overlay/labels";
 
-/// The labels of a container, and the reasons why some of the engine's are not among them.
-pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(LabelSet, Vec<String>), CniError> {
-    let (mut labels, mut left_out) = (LabelSet::new(), Vec::new());
+/// The labels of a container.
+pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result<RuleLabelSet, CniError> {
+    let mut labels = RuleLabelSet::default();
     for (key, value) in config.labels.iter().flatten() {
-        labels.insert(key.clone(), label_value("labels", key, value)?);
+        labels.real.insert(key.clone(), label_value("labels", key, value)?);
     }
     let arguments = environment.arguments.iter().filter(|(key, _)| !IGNORED_ARGUMENTS.contains(&key.as_str()));
     for (key, value) in arguments {
         let is_pod_name = key == POD_NAME_LABEL && environment.argument(POD_NAMESPACE_LABEL).is_some();
-        left_out
-            .extend(offer(&mut labels, key, &if is_pod_name { pod_name_label(value) } else { value.clone() }).err());
+        labels.offer(key, &if is_pod_name { pod_name_label(value) } else { value.clone() });
     }
     for (key, value) in listed(config.args.as_ref())?.into_iter().filter(|(key, _)| !key.starts_with(PREFIX)) {
-        labels.insert(key.clone(), label_value("args.cni.labels", &key, &Value::String(value))?);
+        labels.real.insert(key.clone(), label_value("args.cni.labels", &key, &Value::String(value))?);
     }
     // This includes keys that the engine set but that did not fit.
     let is_taken = |key: &str| key.starts_with(ENGINE) || environment.arguments.iter().any(|(own, _)| own == key);
-    let said = labels.clone();
+    let said = labels.real.clone();
     for (key, value) in annotated(config)? {
         let value = label_value(ANNOTATION, &key, &Value::String(value))?;
-        if !said.contains_key(&key) && !is_taken(&key) {
-            labels.insert(key, value);
+        if said.contains_key(&key) || is_taken(&key) {
+            labels.weak.insert(&key, &value);
+        } else {
+            labels.real.insert(key, value);
         }
     }
-    check_labels(&labels).map_err(|why| CniError::new(error::CONFIG, "the labels are invalid", why.to_string()))?;
-    Ok((labels, left_out))
-}
-
-/// Adds a pair chosen by the engine. One that is not a valid label is skipped, because no rule can name it.
-///
-/// # Errors
-/// When there is no room for it.
-fn offer(labels: &mut LabelSet, key: &str, value: &str) -> Result<(), String> {
-    if !is_label(key) || !is_label(value) {
-        return Ok(());
-    }
-    let used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
-    if labels.len() >= MAX_LABELS || used + 2 + key.len() + value.len() > MAX_LABELS_BYTES {
-        return Err(format!("{key} does not fit into {MAX_LABELS} labels with {MAX_LABELS_BYTES} bytes"));
-    }
-    labels.insert(key.to_owned(), value.to_owned());
-    Ok(())
+    check_labels(&labels.real)
+        .map_err(|why| CniError::new(error::CONFIG, "the labels are invalid", why.to_string()))?;
+    Ok(labels.finish())
 }
 
 fn label_value(place: &str, key: &str, value: &Value) -> Result<String, CniError> {
@@ -126,6 +112,8 @@ fn annotated(config: &NetworkConfig) -> Result<Vec<(String, String)>, CniError> 
 
 #[cfg(test)]
 mod tests {
+    use overlay_wire::gossip::identities::MAX_LABELS;
+
     use super::*;
 
     fn config(text: &str) -> NetworkConfig {
@@ -134,8 +122,8 @@ mod tests {
 
     fn read(text: &str, arguments: &[(&str, &str)]) -> Result<String, CniError> {
         let arguments = arguments.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        let (labels, _) = of(&config(text), &CniEnvironment { arguments, ..CniEnvironment::default() })?;
-        Ok(labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
+        let labels = of(&config(text), &CniEnvironment { arguments, ..CniEnvironment::default() })?;
+        Ok(labels.real.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
@@ -164,8 +152,9 @@ mod tests {
     fn what_an_engine_chose_is_left_out_and_what_a_person_wrote_is_refused() {
         assert_eq!(read("", &[("K8S_POD_NAME", "a b"), ("", "x"), ("ok", "yes")]).unwrap(), "ok=yes");
         let arguments = (0..=MAX_LABELS).map(|n| (format!("k{n:03}"), "v".to_owned())).collect();
-        let (kept, left_out) = of(&config(""), &CniEnvironment { arguments, ..CniEnvironment::default() }).unwrap();
-        assert_eq!((kept.len(), left_out.len()), (MAX_LABELS, 1));
+        let labels = of(&config(""), &CniEnvironment { arguments, ..CniEnvironment::default() }).unwrap();
+        assert_eq!((labels.real.len(), labels.left_out.len()), (MAX_LABELS, 1));
+        assert!(labels.weak.entries().eq(["k128=v"]));
         for bad in [
             r#","labels":{"role":"we b"}"#,
             r#","labels":{"role":["web"]}"#,

@@ -5,10 +5,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use overlay_wire::gossip::LabelSet;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 use serde_json::Value;
 
-use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
+use super::dockerd::{DockerContainer, bad, pairs, read};
 use super::driver::DockerDriver;
 use super::images::read_image;
 use super::inventory_entry::identity_of;
@@ -19,6 +19,8 @@ use crate::service_labels;
 
 /// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
+/// The most networks of a container that are read.
+const MAX_NETWORKS_READ: usize = 1024;
 
 impl DockerDriver {
     /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
@@ -50,10 +52,10 @@ impl DockerContainer {
         self.networks.iter().find(|(key, _)| refers_to(key, id, network)).map(|(_, priority)| *priority)
     }
 
-    /// Removes the labels inherited from the image. Without the image's, the container's own are unknown.
+    /// Makes the labels that the image has too weak ones. Without the image's, the container's own are unknown.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
         match (&mut self.labels, brought) {
-            (Some(labels), Some(brought)) => remove_image_labels(labels, brought),
+            (Some(labels), Some(brought)) => self.weak_labels = remove_image_labels(labels, brought),
             _ => self.labels = None,
         }
     }
@@ -77,18 +79,21 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let Some(one) = list.iter().find(is_it) else { return Ok(None) };
     let id = one["Id"].as_str().filter(|id| is_id(id)).ok_or_else(|| bad("a container without an id"))?;
     let image = one["ImageID"].as_str().unwrap_or_default().to_owned();
-    let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_LABELS_READ);
+    let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_NETWORKS_READ);
     let networks =
         networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
     let identity = identity_of(id, &name.into(), &one["Labels"]);
-    Ok(Some((DockerContainer { id: id.to_owned(), identity, labels: Some(pairs(&one["Labels"])), networks }, image)))
+    let labels = Some(pairs(&one["Labels"]));
+    let container =
+        DockerContainer { id: id.to_owned(), identity, labels, weak_labels: WeakLabels::default(), networks };
+    Ok(Some((container, image)))
 }
 
 /// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.
 pub(super) fn check_parsing(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().and_then(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
-        let _ = for_rules(&LabelSet::new(), &labels);
+        let _ = for_rules(&LabelSet::new(), &labels, WeakLabels::default());
         let _ = service_labels::read(&service_labels::select(&labels), IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
     }
 }
@@ -133,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_an_image_never_count_and_without_them_the_own_are_unknown() {
+    fn labels_of_an_image_are_not_real_and_without_them_the_own_are_unknown() {
         let left = |brought: Option<&[(&str, &str)]>| {
             let labels = Some(map(&[("role", "web"), ("tier", "1")]));
             let mut container = DockerContainer { id: "c1".to_owned(), labels, ..DockerContainer::default() };
@@ -143,5 +148,15 @@ mod tests {
         assert_eq!(left(Some(&[("role", "web"), ("tier", "2")])), Some(map(&[("tier", "1")])));
         assert_eq!(left(Some(&[])), Some(map(&[("role", "web"), ("tier", "1")])));
         assert_eq!(left(None), None);
+    }
+
+    #[test]
+    fn label_is_read_however_many_the_image_puts_before_it() {
+        let many: String = (0..2000).map(|n| format!(r#""a{n}":"v","#)).collect();
+        let list = format!(
+            "HTTP/1.0 200 OK\r\n\r\n[{{\"Id\":\"c1\",\"Names\":[\"/web\"],\"Labels\":{{{many}\"role\":\"agent\"}}}}]"
+        );
+        let (container, _) = read_list(list.as_bytes(), "web").unwrap().unwrap();
+        assert!(container.labels.unwrap().contains_key("role"));
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use overlay_wire::gossip::WeakLabels;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -20,8 +21,6 @@ const SIGNAL_NAMES: [(&str, u8); 8] =
     [("HUP", 1), ("INT", 2), ("QUIT", 3), ("KILL", 9), ("USR1", 10), ("USR2", 12), ("TERM", 15), ("WINCH", 28)];
 /// The number of `SIGRTMIN` as dockerd counts.
 const FIRST_REALTIME: u8 = 34;
-/// The maximum number of labels read from a container.
-pub(super) const MAX_LABELS_READ: usize = 1024;
 /// The timeout for dockerd when no caller is waiting on the result.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a ping to a running dockerd.
@@ -94,6 +93,8 @@ pub(super) struct DockerContainer {
     pub(super) identity: String,
     /// The labels it was run with; `None` if they cannot be distinguished from its image's.
     pub(super) labels: Option<BTreeMap<String, String>>,
+    /// Those that its image has too.
+    pub(super) weak_labels: WeakLabels,
     /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
     pub(super) networks: BTreeMap<String, i64>,
 }
@@ -314,9 +315,10 @@ pub(super) fn signal_number(signal: &str) -> Option<String> {
     name.parse().ok().or_else(named).or_else(realtime).map(|number: u8| number.to_string())
 }
 
+/// Reads all labels in an answer. With a limit, an image's labels could crowd out the container's own.
 pub(super) fn pairs(labels: &Value) -> BTreeMap<String, String> {
     let pair = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
-    labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_LABELS_READ).collect()
+    labels.as_object().into_iter().flatten().filter_map(pair).collect()
 }
 
 #[cfg(test)]

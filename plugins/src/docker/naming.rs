@@ -7,16 +7,16 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use overlay_control::ControlError;
-use overlay_control::api::{EndpointServices, EngineKind, OmittedPart};
-use overlay_wire::gossip::LabelSet;
+use overlay_control::api::{EndpointInfo, EndpointServices, EngineKind, OmittedPart};
 use overlay_wire::gossip::names::is_domain_name;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 
 use super::dockerd::{DockerContainer, DockerNetwork};
 use super::driver::{CallDeadline, DockerDriver, endpoint_name};
 use super::events::DEFAULT_STOP_SIGNAL;
 use super::refusal::CallRefusal;
 use super::state::{EndpointRecord, PluginState};
-use crate::container_labels::{for_rules, inexpressible_keys};
+use crate::container_labels::{RuleLabelSet, for_rules, inexpressible_keys};
 use crate::daemon::DaemonSession;
 use crate::dns_names::partition;
 use crate::implied_service::ServiceDefaults;
@@ -170,12 +170,39 @@ impl DockerDriver {
         let unanswered = |error: io::Error| CallRefusal::new(format!("cannot query dockerd: {error}"));
         let Some(container) = self.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
         let (mut daemon, labels) = (self.daemon(&CallDeadline::for_attempt())?, RuleLabels::of(endpoint, &container));
-        if labels.omission != OmittedPart::UnknownLabels {
-            daemon.label(&endpoint_name(id), labels.labels.clone())?;
+        if let Some(weak) = &labels.weak {
+            daemon.label(&endpoint_name(id), labels.labels.clone(), weak.clone())?;
         }
         labels.report(&mut daemon, id)?;
         self.adopt(id, container)?;
         Ok(self.state.lock().endpoints.get(id).cloned())
+    }
+
+    /// Sends the weak labels of a running container that the daemon has none for. That happens if the plugin or the daemon did not know
+    /// weak labels when the container started.
+    pub(super) fn supply_weak_labels(
+        &self,
+        daemon: &mut DaemonSession,
+        link: &EndpointInfo,
+    ) -> Result<(), CallRefusal> {
+        let id = link.name.strip_prefix(&endpoint_name("")).unwrap_or_default();
+        let known = self.state.lock().endpoints.get(id).filter(|one| !one.deleted && one.container.is_some()).cloned();
+        let Some(endpoint) = known else { return Ok(()) };
+
+        let unanswered = |error: io::Error| CallRefusal::new(format!("cannot query dockerd: {error}"));
+        let network = self.dockerd.network(&endpoint.network, QUERY_TIMEOUT).map_err(unanswered)?;
+        let Some(listed) = network.and_then(|mut network| network.endpoints.remove(id)) else { return Ok(()) };
+        let container = self.container(&listed.name, QUERY_TIMEOUT).map_err(unanswered)?;
+        let Some(DockerContainer { labels: Some(own), weak_labels, .. }) = container else { return Ok(()) };
+
+        // If real labels are missing, the daemon may hold them as unknown, and any change would end that.
+        let mut labels = for_rules(&endpoint.labels, &own, weak_labels);
+        if labels.real.keys().all(|key| link.labels.contains_key(key)) {
+            labels.weak.retain(|key, _| !link.labels.contains_key(key));
+            daemon.label(&link.name, LabelSet::new(), labels.weak)?;
+            daemon.omit(&link.name, OmittedPart::Labels, &labels.left_out)?;
+        }
+        Ok(())
     }
 
     /// Registers the services that a container's labels ask for, if this endpoint is primary. Their ids are the same at every endpoint of
@@ -262,6 +289,8 @@ impl PluginState {
 #[derive(Debug)]
 pub(super) struct RuleLabels {
     pub(super) labels: LabelSet,
+    /// `None` if the container's labels are unknown.
+    pub(super) weak: Option<WeakLabels>,
     pub(super) omission: OmittedPart,
     reasons: Vec<String>,
 }
@@ -272,13 +301,17 @@ impl RuleLabels {
             let why =
                 "its image was replaced before the plugin saw it, so its own labels cannot be told from the image's";
             let (labels, reasons) = (endpoint.labels.clone(), vec![why.to_owned()]);
-            return Self { labels, omission: OmittedPart::UnknownLabels, reasons };
+            return Self { labels, weak: None, omission: OmittedPart::UnknownLabels, reasons };
         };
         if let Some(keys) = inexpressible_keys(own) {
             eprintln!("labels of container {:.SHORT_ID$} that rules cannot name: {keys}", container.id);
         }
-        let (labels, reasons) = for_rules(&endpoint.labels, own);
-        Self { labels, omission: OmittedPart::Labels, reasons }
+
+        // The driver's options override `--label`, whether or not the image has it too.
+        let mut weak = container.weak_labels.clone();
+        weak.retain(|key, _| !endpoint.labels.contains_key(key));
+        let RuleLabelSet { real, weak, left_out } = for_rules(&endpoint.labels, own, weak);
+        Self { labels: real, weak: Some(weak), omission: OmittedPart::Labels, reasons: left_out }
     }
 
     /// Reports the missing labels for `status`.

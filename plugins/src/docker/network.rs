@@ -283,6 +283,7 @@ impl DockerDriver {
             owner: Some(format!("{OWNER_PREFIX}{}", call.network)),
             network: cluster.clone(),
             labels,
+            weak_labels: found.as_ref().and_then(|found| found.weak.clone()),
             labels_awaited: found.as_ref().is_none_or(|found| found.omission == OmittedPart::UnknownLabels),
             engine: Some(EngineNetwork { gateways: gateways.clone(), mtu: network.mtu, internal: network.internal }),
             ..EndpointRequest::default()

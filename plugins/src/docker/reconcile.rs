@@ -184,7 +184,10 @@ impl DockerDriver {
         self.restore_reservations(&mut daemon, |pool, address| {
             held.iter().any(|one| one.address == address && one.owner == owner(pool))
         })?;
-        self.release_unused()
+        self.release_unused()?;
+
+        let mut without_weak_labels = endpoints.iter().filter(|one| one.weak_labels.is_none());
+        without_weak_labels.try_for_each(|one| self.supply_weak_labels(&mut daemon, one))
     }
 
     /// Reserves again the addresses that dockerd uses but the daemon has lost, so that no one else gets them.

@@ -8,6 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_wire::gossip::WeakLabels;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,9 @@ pub(super) struct PodmanContainer {
     /// The labels it was run with.
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
+    /// Those that its image has too, and for a pod those in which its containers differ.
+    #[serde(skip)]
+    pub(super) weak_labels: WeakLabels,
     /// Where to get the labels later, if these may be incomplete.
     #[serde(skip)]
     pub(super) late: Option<LateSource>,
@@ -192,8 +196,7 @@ impl PodmanContainer {
         ServiceDefaults { origin: ContainerOrigin::of(&self.name, &self.labels), ports, ..ServiceDefaults::default() }
     }
 
-    /// Leaves out podman's labels and the image's. One that the command line names counts even if the image has it too, or an image
-    /// could cancel a label that is meant to restrict it.
+    /// Leaves out podman's labels, and makes the image's weak. One that the command line names is real even if the image has it too.
     fn keep_own_labels(&mut self, caller: &PodmanProcess) -> Result<(), LinkError> {
         self.labels.retain(|key, _| !key.starts_with(RESERVED));
         if self.labels.is_empty() || self.image.is_empty() {
@@ -204,7 +207,7 @@ impl PodmanContainer {
             ask(caller, &args, ANSWER_TIMEOUT).map_err(|error| unanswered(&error))?;
         let mut brought = brought.unwrap_or_default();
         brought.retain(|key, value| !self.was_given_label(&format!("{key}={value}")));
-        remove_image_labels(&mut self.labels, &brought);
+        self.weak_labels = remove_image_labels(&mut self.labels, &brought);
         Ok(())
     }
 

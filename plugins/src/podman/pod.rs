@@ -13,6 +13,7 @@ use super::container::{LateSource, PodMembers, PodmanContainer};
 use super::message::NetavarkCall;
 use super::{settings, setup};
 use crate::attach::Namespace;
+use crate::container_labels::lost_labels;
 use crate::link::LinkError;
 use crate::service_labels::PREFIX;
 
@@ -40,7 +41,7 @@ pub(super) fn follow(
                 // The containers of this pod have links of their own.
                 return Ok(());
             }
-            let before = (own.labels.len(), own.conflicts.len());
+            let before = (own.labels.len(), own.conflicts.len(), own.weak_labels.clone());
             for id in members.ids().filter(|id| *id != members.infra) {
                 // A container may be gone again already.
                 if !merged.iter().any(|known| known == id)
@@ -50,7 +51,7 @@ pub(super) fn follow(
                     add_member(&mut own, member);
                 }
             }
-            if before != (own.labels.len(), own.conflicts.len()) {
+            if before != (own.labels.len(), own.conflicts.len(), own.weak_labels.clone()) {
                 setup::supply_labels(netns, call, &own, caller)?;
             }
         }
@@ -72,7 +73,9 @@ fn change_times(caller: &PodmanProcess, container: &str) -> Vec<SystemTime> {
 /// Adds a container to its pod. The services that it brings have its own ports to choose from.
 fn add_member(pod: &mut PodmanContainer, member: PodmanContainer) {
     let before = service_numbers(&pod.labels);
-    pod.conflicts.extend(merge(&mut pod.labels, member.labels));
+    pod.conflicts.extend(merge(&mut pod.labels, member.labels.clone()));
+    pod.weak_labels.merge(&member.weak_labels);
+    pod.weak_labels.merge(&lost_labels(&member.labels, &pod.labels));
     for number in service_numbers(&pod.labels).difference(&before) {
         pod.defaults.member_ports.insert(*number, member.defaults.ports.clone());
     }
@@ -128,5 +131,20 @@ mod tests {
             let services = [("overlay.service.name", "web"), ("overlay.service.1.name", "db")];
             assert_eq!(pod, map(&[services, [("role", "web"), ("tier", "1")]].concat()));
         }
+    }
+
+    #[test]
+    fn value_that_loses_to_the_pods_is_weak() {
+        let labelled = |pairs: &[(&str, &str)]| {
+            let mut container = PodmanContainer::default();
+            container.labels = map(pairs);
+            container
+        };
+        let (mut pod, mut member) = (labelled(&[("role", "web")]), labelled(&[("role", "agent"), ("tier", "1")]));
+        member.weak_labels.insert("maker", "somebody");
+
+        add_member(&mut pod, member);
+        assert_eq!(pod.labels, map(&[("role", "web"), ("tier", "1")]));
+        assert!(pod.weak_labels.entries().eq(["maker=somebody", "role=agent"]));
     }
 }

@@ -17,7 +17,7 @@ use super::message::{self, NetavarkCall};
 use super::network::{self, DeclaredOptions, DriverOptions};
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
-use crate::container_labels::{for_rules, inexpressible_keys};
+use crate::container_labels::{RuleLabelSet, for_rules, inexpressible_keys};
 use crate::daemon::{self, DaemonSession};
 use crate::docker_dns::DnsSettings;
 use crate::link::claims::LinkClaims;
@@ -153,11 +153,14 @@ fn spec(
     let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
     let mut given = options.declared.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
+    let mut weak = container.weak_labels.clone();
+    weak.retain(|key, _| !own.labels.contains_key(key));
     given.extend(own.labels);
-    let (labels, mut labels_left_out) = for_rules(&given, &container.labels);
+    let RuleLabelSet { real: labels, weak, left_out: mut labels_left_out } = for_rules(&given, &container.labels, weak);
     let conflicts = container.conflicts.iter().filter(|key| labels.contains_key(*key));
-    labels_left_out
-        .extend(conflicts.map(|key| format!("the containers of the pod differ in {key}, and the first value counts")));
+    labels_left_out.extend(
+        conflicts.map(|key| format!("the containers of the pod differ in {key}, and only the first value can allow")),
+    );
     let mut services = options.declared.services.clone();
     services.extend(container.labels.clone());
     services.extend(own.services);
@@ -173,6 +176,7 @@ fn spec(
         engine: Some(EngineNetwork { gateways: Vec::new(), mtu: options.mtu, internal: call.network.internal }),
         network: Some(options.cluster.clone()).filter(|name| name != DEFAULT_NETWORK),
         labels,
+        weak_labels: Some(weak),
         labels_awaited: container.late.is_some(),
         ..EndpointRequest::default()
     };

@@ -1,6 +1,9 @@
 //! Labels and tags that are too large for one record. The entry keeps what fits, and a marker with the hash of the remainder.
 //!
 //! Remainders travel in a document of their own. The record has the part that fits, and a marker as one more label or key.
+//!
+//! A container's weak labels are the last line of its remainder, after the pairs of lines. A reader that does not know them ignores a
+//! line without a partner, so it neither takes them for real labels nor counts them against the limits.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blake2::{Blake2s256, Digest};
 use overlay_wire::gossip::edge::PublishedTable;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
-use overlay_wire::gossip::{LabelSet, RecordKind};
+use overlay_wire::gossip::weak_labels::is_weak_key;
+use overlay_wire::gossip::{LabelSet, RecordKind, WeakLabels};
 use overlay_wire::service::Instance;
 
 /// The key of the label, or of the metadata, whose value names the remainder.
@@ -37,16 +41,17 @@ impl<const KIND: u16> PublishedTable for RemainderTable<KIND> {
     }
 }
 
-/// The labels that fit a record. Those with keys in `first` take precedence.
+/// The real labels that fit a record. Those with keys in `first` take precedence.
 pub(super) fn shorten_labels<'a>(
     labels: &'a LabelSet,
     first: &BTreeSet<String>,
     remainders: &mut RemainderParts,
 ) -> Cow<'a, LabelSet> {
-    if fits_record(labels) && !labels.contains_key(MARKER) {
+    if fits_record(labels) && !labels.keys().any(|key| key == MARKER || is_weak_key(key)) {
         return Cow::Borrowed(labels);
     }
-    let mut all: Vec<(&String, &String)> = labels.iter().collect();
+    let (real, weak) = WeakLabels::split(labels);
+    let mut all: Vec<(&String, &String)> = real.iter().collect();
     all.sort_by_key(|(key, _)| !first.contains(*key));
     let mut short = LabelSet::from([(MARKER.to_owned(), marker(0))]);
     let mut rest = Vec::new();
@@ -60,6 +65,11 @@ pub(super) fn shorten_labels<'a>(
         }
         rest.extend([key.as_str(), value]);
     }
+
+    let weak_line = Vec::from_iter(weak.entries().map(String::as_str)).join(" ");
+    if !weak.is_empty() {
+        rest.push(&weak_line);
+    }
     short.insert(MARKER.to_owned(), insert(remainders, &rest));
     Cow::Owned(short)
 }
@@ -67,8 +77,13 @@ pub(super) fn shorten_labels<'a>(
 /// All labels of a container; `None` while their remainder is missing.
 pub(super) fn whole_labels(mut labels: LabelSet, remainders: &RemainderParts) -> Option<LabelSet> {
     let Some(marker) = labels.remove(MARKER) else { return Some(labels) };
-    labels.extend(pairs(&lines(remainders, &marker)?));
-    check_labels(&labels).is_ok().then_some(labels)
+    let lines = lines(remainders, &marker)?;
+    labels.extend(pairs(&lines));
+    check_labels(&labels).ok()?;
+
+    let (_, weak_line) = lines.as_chunks::<2>();
+    let weak = weak_line.iter().flat_map(|line| line.split_whitespace()).map(str::to_owned);
+    Some(WeakLabels::from(Vec::from_iter(weak)).joined_with(labels))
 }
 
 /// Whether labels name a remainder.
@@ -148,4 +163,36 @@ fn lines(remainders: &RemainderParts, marker: &str) -> Option<Vec<String>> {
 
 fn pairs(lines: &[String]) -> impl Iterator<Item = (String, String)> {
     lines.as_chunks().0.iter().map(|[key, value]| (key.clone(), value.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::gossip::identities::MAX_LABELS;
+
+    use super::*;
+
+    /// Completes labels as 0.6.0 does.
+    fn without_weak_labels(mut labels: LabelSet, remainders: &RemainderParts) -> Option<LabelSet> {
+        let marker = labels.remove(MARKER)?;
+        labels.extend(pairs(&lines(remainders, &marker)?));
+        check_labels(&labels).is_ok().then_some(labels)
+    }
+
+    #[test]
+    fn weak_labels_arrive_and_an_older_reader_gets_exactly_the_real_ones() {
+        let numbered = |count: usize, value: &str| -> LabelSet {
+            (0..count).map(|n| (format!("{n:030}"), value.repeat(32))).collect()
+        };
+        for (real_count, weak_count) in [(0, 1), (1, 2), (8, 1), (MAX_LABELS, MAX_LABELS), (1, MAX_LABELS + 1)] {
+            let (real, mut weak) = (numbered(real_count, "r"), WeakLabels::default());
+            weak.extend(&numbered(weak_count, "w"));
+            let (all, mut remainders) = (weak.joined_with(real.clone()), RemainderParts::new());
+
+            let short = shorten_labels(&all, &BTreeSet::new(), &mut remainders).into_owned();
+            assert!(fits_record(&short) && check_labels(&short).is_ok(), "{short:?}");
+            assert_eq!(whole_labels(short.clone(), &RemainderParts::new()), None, "unknown until all are here");
+            assert_eq!(whole_labels(short.clone(), &remainders), Some(all));
+            assert_eq!(without_weak_labels(short, &remainders), Some(real));
+        }
+    }
 }

@@ -373,7 +373,7 @@ fn container_and_its_own_host_go_by_the_same_labels() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn underlay_without_authentication_matches_no_label() {
+fn labels_only_refuse_without_authentication() {
     if !can_make_namespaces("labelsplain") {
         return;
     }
@@ -393,6 +393,11 @@ fn underlay_without_authentication_matches_no_label() {
     let by_address = format!("allow tcp/5432 from {} to {}\n{RULES}", web.v4, db.v4);
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, &by_address));
     assert_eq!(connect(&web.view, &db.view, db.v4.into(), PORT), Fate::Open, "a rule by address counts");
+    for rule in ["deny tcp from any to role=db", "deny tcp from role=web to any"] {
+        apply(lab, "h1", "default members");
+        apply(lab, "h2", rule);
+        check_dropped(lab, &web, &db).expect(rule);
+    }
     // The same labels with authentication.
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, RULES));
     check_dropped(lab, &web, &db).unwrap();

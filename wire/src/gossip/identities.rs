@@ -28,7 +28,7 @@ const MAX_GROUPS: usize = 128;
 /// The most addresses of one group.
 const MAX_ADDRESSES: usize = 255;
 
-/// The labels of one container, by key.
+/// The labels of one container, by key. In a daemon's tables it also holds the [weak ones](super::weak_labels).
 pub type LabelSet = BTreeMap<String, String>;
 
 /// The labels of containers, by address.

@@ -25,6 +25,7 @@ pub mod services;
 pub mod sites;
 pub mod trace;
 pub mod underlay;
+pub mod weak_labels;
 pub mod zone;
 
 #[cfg(test)]
@@ -44,4 +45,5 @@ pub use query::{QueryMessage, QueryPart};
 pub use record::{Record, RecordKey, RecordKind};
 pub use services::ServicesBody;
 pub use trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
+pub use weak_labels::WeakLabels;
 pub use zone::HostZone;

@@ -173,7 +173,7 @@ fn omitted(omission: OmittedPart, containers: &[(&str, &str)]) -> Option<Problem
         ),
         OmittedPart::Labels => (
             ProblemCode::LabelsLeftOut,
-            format!("rules do not see some labels of {names}"),
+            format!("rules that allow do not see some labels of {names}"),
             "create the container again without the labels that it does not need",
         ),
         OmittedPart::Names => (

@@ -197,6 +197,7 @@ mod tests {
             owner: Some("docker/shop".to_owned()),
             network: Some(network.to_owned()),
             labels: Default::default(),
+            weak_labels: None,
             names: names.iter().map(|&name| name.to_owned()).collect(),
         }
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::LabelSet;
+use overlay_wire::gossip::{LabelSet, WeakLabels};
 use serde::{Deserialize, Serialize};
 
 /// The owner prefix of CNI networks.
@@ -58,6 +58,9 @@ pub struct EndpointRequest {
     /// Its labels, which rules of the policy may name.
     #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
     pub labels: LabelSet,
+    /// Its labels that only `deny` and `reject` rules match, such as its image's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weak_labels: Option<WeakLabels>,
     /// Whether more labels follow in a [`LabelChange`]. Until then the labels count as unknown, which differs from having
     /// none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -82,6 +85,9 @@ pub struct LabelChange {
     /// Keys to remove.
     #[serde(default)]
     pub remove: Vec<String>,
+    /// Its new weak labels. If absent, it loses only those whose keys are set or removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weak_labels: Option<WeakLabels>,
 }
 
 /// Properties of an engine's network that an endpoint gets.
@@ -166,6 +172,9 @@ pub struct EndpointInfo {
     /// Its labels.
     #[serde(default, skip_serializing_if = "LabelSet::is_empty")]
     pub labels: LabelSet,
+    /// Its labels that only `deny` and `reject` rules match; absent if no engine has reported any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weak_labels: Option<WeakLabels>,
     /// The names that it was given: the container's name, then aliases and the short id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,

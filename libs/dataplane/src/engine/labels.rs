@@ -1,10 +1,16 @@
 //! Tests of label rules on the packet path: addresses with known labels, with pending labels, and with none that a rule
 //! names.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_routing::address_labels::{AddressLabels, HostLabels};
+use overlay_wire::gossip::{LabelSet, WeakLabels};
+
 use super::*;
-use crate::policy::{DecidedBy, FlowEnd};
+use crate::policy::{DecidedBy, FlowEnd, HostDirection, HostPolicy};
 use crate::testing::*;
-use crate::{FlowTuple, StepOutcome, Verdict, explain};
+use crate::{FlowTuple, PacketTables, StepOutcome, Verdict, explain};
 
 const RULES: &str = "allow tcp/80 from role=db to role=web\nallow tcp/5432 from role=web to role=db\ndefault deny";
 
@@ -76,15 +82,88 @@ fn labels_that_come_let_pass_and_labels_that_change_cut() {
     assert!(world.flows().is_empty());
 }
 
+/// The test world's labels, where some addresses have one weak label instead.
+fn with_weak(weak: &[(&str, &str)]) -> AddressLabels {
+    let known = identities(&LABELS);
+    let mut all = BTreeMap::from_iter(known.known().map(|(address, labels)| (address, Arc::clone(labels))));
+    for (address, label) in weak {
+        all.insert(ip(address), Arc::new(WeakLabels::from(vec![(*label).to_owned()]).joined_with(LabelSet::new())));
+    }
+    let host = Arc::new(HostLabels { addresses: all.into_iter().collect() });
+    AddressLabels::new([(None, host)].into(), known.uncertain().to_vec())
+}
+
+fn last_step(tables: &PacketTables, src: &str, dst: &str, dst_port: u16) -> String {
+    let tuple = FlowTuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 1000, dst_port };
+    explain(tables, &tuple, |_| false).pop().expect("a step").detail
+}
+
 #[test]
-fn peer_without_authentication_matches_no_rule_about_labels() {
+fn weak_label_refuses_and_never_allows() {
+    let (local, remote) = ("10.42.1.7", "10.42.2.6");
+    for label in ["role=web", "*=*"] {
+        let world = |rules: &str| {
+            let mut world = World::new(rules);
+            world.tables.policy = policy_with(rules, with_weak(&[(local, label), (remote, label)]));
+            world
+        };
+
+        let mut confined = world("deny tcp/80 from role=web to any\ndeny tcp/81 from any to role=web");
+        let denied = Verdict::Drop(DropReason::PolicyDeny);
+        assert_eq!(confined.out(&mut syn(local, "10.42.2.5", 80)), denied);
+        assert_eq!(confined.from(H2, &mut syn(remote, "10.42.1.6", 80)), denied);
+        assert_eq!(confined.out(&mut syn("10.42.1.6", remote, 81)), denied);
+        assert_eq!(confined.out(&mut syn("10.42.1.6", "10.42.2.5", 80)), Verdict::Forward(H2));
+
+        let mut closed = world(RULES);
+        assert_eq!(closed.out(&mut syn(local, "10.42.2.5", 5432)), Verdict::Drop(DropReason::PolicyDefault));
+        assert_eq!(closed.from(H2, &mut syn("10.42.2.5", local, 80)), Verdict::Drop(DropReason::PolicyDefault));
+        assert_eq!(closed.out(&mut syn("10.42.1.5", "10.42.2.5", 5432)), Verdict::Forward(H2));
+    }
+}
+
+#[test]
+fn weak_label_refuses_and_never_allows_in_the_kernels_rules() {
+    let (weak, real) = (ip("10.42.1.7"), ip("10.42.1.5"));
+    for label in ["role=web", "*=*"] {
+        let set = "allow tcp/22 from role=web to any\ndeny tcp/23 from role=web to any".parse().unwrap();
+        let labels = FixedIdentities(with_weak(&[("10.42.1.7", label)]));
+        let policy = HostPolicy::new(&set, &labels, &[prefix("10.42.1.0/24")]);
+
+        let rules = policy.written_rules(HostDirection::ToHost);
+        let sources = rules.iter().map(|rule| [real, weak].map(|address| rule.from.contains(address)));
+        assert_eq!(Vec::from_iter(sources), [[true, false], [true, true]]);
+    }
+}
+
+#[test]
+fn explanation_names_the_label_that_is_too_weak() {
+    let mut tables = tables(RULES);
+    tables.policy = policy_with(RULES, with_weak(&[("10.42.1.7", "role=web")]));
+    let of_weak = last_step(&tables, "10.42.1.7", "10.42.2.5", 5432);
+    assert!(
+        of_weak.contains("rule 2 does not allow it, because `role=web` is only a weak label of 10.42.1.7"),
+        "{of_weak}"
+    );
+    assert!(!last_step(&tables, "10.42.1.7", "10.42.2.6", 5432).contains("weak"), "the rule is about another server");
+
+    tables.peers[0].authenticated = false;
+    assert!(last_step(&tables, "10.42.1.5", "10.42.2.5", 5432).ends_with("can only refuse over GRE or IPIP"));
+}
+
+#[test]
+fn labels_of_a_peer_without_authentication_refuse_and_never_allow() {
     let mut world =
-        World::new(&format!("deny any from role=db to any\n{RULES}").replace("default deny", "default members"));
-    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.5", 80)), Verdict::Drop(DropReason::PolicyDeny));
+        World::new("allow tcp/80 from role=db to any\ndeny tcp from role=db to any\ndeny tcp/81 from any to role=web");
+    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.6", 80)), Verdict::Deliver);
     world.tables.peers[0].authenticated = false;
     world.tables.revision += 1;
-    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.5", 80)), Verdict::Deliver, "the default decides");
-    assert_eq!(world.from(H2, &mut syn("10.42.2.9", "10.42.1.5", 80)), Verdict::Deliver, "and nobody waits");
+    let denied = Verdict::Drop(DropReason::PolicyDeny);
+    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.5", 80)), denied);
+    assert_eq!(world.from(H2, &mut syn("10.42.2.6", "10.42.1.5", 81)), denied);
+    assert_eq!(world.from(H2, &mut syn("10.42.2.6", "10.42.1.5", 80)), Verdict::Deliver, "the default decides");
+    assert_eq!(world.from(H2, &mut syn("10.42.2.9", "10.42.1.5", 80)), Verdict::PendingLabels(ip("10.42.2.9")));
+
     world.set_policy(RULES);
     assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.6", 80)), Verdict::Drop(DropReason::PolicyDefault));
     let mut out = syn("10.42.1.5", "10.42.2.5", 5432);

@@ -113,7 +113,12 @@ pub(super) fn end_size(end: &RecordedEnd) -> usize {
     let siblings = end.siblings.iter().map(|(_, network)| network);
     let names = end.services.iter().chain(&end.domains).chain(&end.aliases).chain([&end.name, &end.host, &end.network]);
 
-    let texts = labels.chain(ports).chain(siblings).chain(names).filter(|text| !text.is_empty());
+    let texts = labels
+        .chain(end.weak_labels.entries())
+        .chain(ports)
+        .chain(siblings)
+        .chain(names)
+        .filter(|text| !text.is_empty());
     END_BYTES + texts.map(|text| TEXT_BYTES + text.len()).sum::<usize>()
 }
 
@@ -126,6 +131,7 @@ fn end_fingerprint(end: &RecordedEnd) -> u64 {
         host,
         network,
         labels,
+        weak_labels,
         services,
         domains,
         aliases,
@@ -136,7 +142,7 @@ fn end_fingerprint(end: &RecordedEnd) -> u64 {
     let own_identity = (!end.is_one_of_many()).then(|| (address, (*role == RecordedEndKind::Device).then_some(name)));
     let networks = Vec::from_iter(siblings.iter().map(|(_, network)| network));
     fingerprint(&(
-        (role, address.is_ipv4(), own_identity, host, network, labels),
+        (role, address.is_ipv4(), own_identity, host, network, labels, weak_labels),
         (services, domains, aliases, networks, circumstance, pod),
     ))
 }

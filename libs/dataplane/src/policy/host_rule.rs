@@ -4,7 +4,8 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::{FilterAction, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector};
+use overlay_wire::gossip::weak_labels::real_and_weak;
+use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector};
 
 use super::selector::{AddressSet, resolve};
 use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver};
@@ -50,7 +51,14 @@ pub(super) struct LocalEnds<'a, R> {
     pub(super) containers: &'a [Prefix],
     /// The containers whose labels are not known yet.
     pub(super) awaited: Vec<Prefix>,
-    by_label: OnceCell<HashMap<(&'a str, &'a str), Vec<Prefix>>>,
+    by_label: OnceCell<HashMap<(&'a str, &'a str), LabelledContainers>>,
+}
+
+/// The local containers that carry one label.
+#[derive(Default)]
+struct LabelledContainers {
+    real: Vec<Prefix>,
+    real_or_weak: Vec<Prefix>,
 }
 
 impl<'a, R: HostResolver> LocalEnds<'a, R> {
@@ -60,23 +68,37 @@ impl<'a, R: HostResolver> LocalEnds<'a, R> {
         Self { set, hosts, containers, awaited, by_label: OnceCell::new() }
     }
 
+    /// The sources and the destinations of a rule. Weak labels count only if it refuses.
+    pub(super) fn resolve_ends(&self, rule: &FilterRule) -> (Option<AddressSet>, Option<AddressSet>) {
+        let resolve = if rule.action == FilterAction::Allow { Self::resolve } else { Self::resolve_with_weak };
+        (resolve(self, &rule.from), resolve(self, &rule.to))
+    }
+
+    /// The addresses of a selector in a rule that allows.
     pub(super) fn resolve(&self, selector: &Selector) -> Option<AddressSet> {
+        self.resolve_by(selector, |containers| containers.real.clone())
+    }
+
+    /// The same in a rule that refuses, where a label also stands for the containers that may turn out to have it.
+    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<AddressSet> {
+        self.resolve_by(selector, |containers| [&containers.real_or_weak[..], &self.awaited].concat())
+    }
+
+    fn resolve_with_weak(&self, selector: &Selector) -> Option<AddressSet> {
+        self.resolve_by(selector, |containers| containers.real_or_weak.clone())
+    }
+
+    fn resolve_by(
+        &self,
+        selector: &Selector,
+        of_label: impl Fn(&LabelledContainers) -> Vec<Prefix>,
+    ) -> Option<AddressSet> {
         let Selector::Label { key, value } = selector else {
             // The compiled policy has already reported the warnings.
             return resolve(selector, 0, self.hosts, &mut Vec::new());
         };
         let by_label = self.by_label.get_or_init(|| by_label(self.set, self.hosts, self.containers));
-        by_label.get(&(key.as_str(), value.as_str())).cloned().map(AddressSet::Prefixes)
-    }
-
-    /// The same, where a label also stands for the containers that may turn out to have it.
-    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<AddressSet> {
-        match self.resolve(selector)? {
-            AddressSet::Prefixes(known) if is_label(selector) => {
-                Some(AddressSet::Prefixes([&known[..], &self.awaited].concat()))
-            }
-            other => Some(other),
-        }
+        by_label.get(&(key.as_str(), value.as_str())).map(of_label).map(AddressSet::Prefixes)
     }
 }
 
@@ -85,18 +107,29 @@ fn by_label<'a>(
     set: &'a PolicySet,
     hosts: &'a impl HostResolver,
     containers: &[Prefix],
-) -> HashMap<(&'a str, &'a str), Vec<Prefix>> {
+) -> HashMap<(&'a str, &'a str), LabelledContainers> {
     let mut found = HashMap::new();
     for selector in set.rules.iter().flat_map(|rule| [&rule.from, &rule.to]) {
         if let Selector::Label { key, value } = selector {
-            found.insert((key.as_str(), value.as_str()), Vec::new());
+            found.insert((key.as_str(), value.as_str()), LabelledContainers::default());
         }
     }
     let known = hosts.identities().filter(|_| !found.is_empty()).into_iter().flat_map(|identities| identities.known());
     for (address, labels) in known.filter(|(address, _)| containers.iter().any(|own| own.contains(*address))) {
+        let container = Prefix::host(address);
         for (key, value) in labels.iter() {
-            if let Some(list) = found.get_mut(&(key.as_str(), value.as_str())) {
-                list.push(Prefix::host(address));
+            if let Some(carriers) = found.get_mut(&(key.as_str(), value.as_str())) {
+                carriers.real.push(container);
+            }
+        }
+
+        let Some(possible) = real_and_weak(labels) else {
+            found.values_mut().for_each(|carriers| carriers.real_or_weak.push(container));
+            continue;
+        };
+        for label in possible {
+            if let Some(carriers) = found.get_mut(&label) {
+                carriers.real_or_weak.push(container);
             }
         }
     }

@@ -106,22 +106,22 @@ impl RuleMatcher {
 
     /// The rules that match a source.
     pub(super) fn source(&self, address: IpAddr) -> EndRules<'_> {
-        let class = self.labels.class(address);
+        let class = self.labels.class(address, LabelUse::Count);
         self.sources.lookup(address, &class.from, class.uncertain(&class.from))
     }
 
     /// The rules that match a destination.
     pub(super) fn destination(&self, address: IpAddr) -> EndRules<'_> {
-        let class = self.labels.class(address);
+        let class = self.labels.class(address, LabelUse::Count);
         self.destinations.lookup(address, &class.to, class.uncertain(&class.to))
     }
 
     #[inline]
     pub(super) fn lookup(&self, tuple: &FlowTuple, labels: LabelUse) -> RuleMatches<'_> {
-        let (source, destination) = if self.labels.is_empty() || labels == LabelUse::Ignore {
+        let (source, destination) = if self.labels.is_empty() {
             (&UNLABELLED, &UNLABELLED)
         } else {
-            (self.labels.class(tuple.src), self.labels.class(tuple.dst))
+            (self.labels.class(tuple.src, labels), self.labels.class(tuple.dst, labels))
         };
         let from = self.sources.lookup(tuple.src, &source.from, source.uncertain(&source.from));
         let to = self.destinations.lookup(tuple.dst, &destination.to, destination.uncertain(&destination.to));

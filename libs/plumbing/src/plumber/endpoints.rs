@@ -82,6 +82,7 @@ impl EndpointManager {
         }
         let lease = Lease {
             labels: request.labels.clone(),
+            weak_labels: request.weak_labels.clone(),
             labels_awaited: request.labels_awaited,
             pod_uid: request.pod_uid.clone(),
             ..known.clone()
@@ -120,6 +121,7 @@ impl EndpointManager {
             internal: engine.internal,
             network: request.network.clone().filter(|network| network != DEFAULT_NETWORK),
             labels: request.labels.clone(),
+            weak_labels: request.weak_labels.clone(),
             labels_awaited: request.labels_awaited,
             pod_uid: request.pod_uid.clone(),
             tenant,
@@ -247,10 +249,17 @@ impl EndpointManager {
         labels.retain(|key, _| !change.remove.contains(key));
         labels.extend(change.set.clone());
         check_labels(&labels)?;
-        if labels == lease.labels && !lease.labels_awaited {
+
+        let mut kept = lease.weak_labels.clone();
+        if let Some(kept) = &mut kept {
+            kept.retain(|key, _| !change.set.contains_key(key) && !change.remove.iter().any(|removed| removed == key));
+        }
+        let weak_labels = change.weak_labels.clone().or(kept);
+
+        if labels == lease.labels && weak_labels == lease.weak_labels && !lease.labels_awaited {
             return Ok(false);
         }
-        let lease = Lease { labels, labels_awaited: false, ..lease.clone() };
+        let lease = Lease { labels, weak_labels, labels_awaited: false, ..lease.clone() };
         self.leases.save(lease)?;
         Ok(true)
     }

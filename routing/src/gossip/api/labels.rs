@@ -12,7 +12,7 @@ use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
 use overlay_wire::gossip::{GossipMessage, LabelMessage, LabelSet, RecordKind};
 
 use crate::address_labels::AddressLabels;
-use crate::gossip::remainders::MoreLabels;
+use crate::gossip::remainders::{MoreLabels, are_shortened};
 use crate::gossip::sharing;
 use crate::gossip::sources::{self, TableSources};
 use crate::gossip::view::{GossipEvent, SharingMode};
@@ -146,7 +146,14 @@ impl Gossip {
             }
             LabelMessage::Update { version, entries } => {
                 if self.subscriptions.handle_update(transport, host, version, entries.keys().copied().collect()) {
+                    let shortened = entries.iter().filter(|(_, labels)| labels.as_ref().is_some_and(are_shortened));
+                    let shortened: Vec<IpAddr> = shortened.map(|(address, _)| *address).collect();
                     self.receive_labels(host, entries);
+
+                    // A packet may be waiting, and gossip takes a while to bring the remainders in a large cluster.
+                    if shortened.iter().any(|address| self.tables.labels.get().of_member(host, *address).is_none()) {
+                        labels::request(&mut self.transport, host, now);
+                    }
                 }
             }
             LabelMessage::Ack { version, addresses } => self.subscriptions.handle_ack(host, version, &addresses),

@@ -10,7 +10,7 @@ use overlay_wire::gossip::edge::{EdgeRoles, EgressSources};
 use overlay_wire::gossip::identities::{LabelsByAddress, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::sites::{EntryParts, SitesTable};
-use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, RecordKind};
+use overlay_wire::gossip::{GossipMessage, IdentitiesBody, LabelSet, RecordKind, WeakLabels};
 use overlay_wire::service::{Health, Instance, Registration};
 
 use super::sim::Sim;
@@ -165,6 +165,25 @@ fn labels_whose_remainder_is_missing_are_unknown() {
     sim.run_for(SECOND * 3);
     let known = sim.nodes[1].gossip.address_labels();
     assert!(known.of_member(host, ip(0)).is_none() && known.of_member(host, ip(1)).is_some());
+}
+
+#[test]
+fn weak_labels_arrive_at_once_and_leave_other_containers_known() {
+    let mut sim = started(2);
+    let host = sim.id(0);
+    let of_image = |n: usize| WeakLabels::from(vec![format!("version={n}")]).joined_with(LabelSet::new());
+    let is_known =
+        |sim: &Sim, n| sim.nodes[1].gossip.address_labels().of_member(host, ip(n)) == Some(&of_image(n).into());
+
+    for newest in 0..5 {
+        let now = sim.now;
+        sim.nodes[0].gossip.publish_labels(&(0..=newest).map(|n| (ip(n), of_image(n))).collect(), now);
+        for _ in 0..100 {
+            sim.run_for(SECOND / 500);
+            assert!((0..newest).all(|n| is_known(&sim, n)));
+        }
+        assert!(is_known(&sim, newest), "container {newest}");
+    }
 }
 
 #[test]

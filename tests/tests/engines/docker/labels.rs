@@ -97,6 +97,54 @@ fn labels_of_docker_run_decide_from_the_first_packet_on() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn label_that_the_image_has_too_still_refuses() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    let mut docker = Docker::started(&overlay.lab, "h1");
+    docker.run(&format!("network create {DRIVER} {DEFAULT} front"));
+    docker.import_labelled("posing", "role=agent");
+    docker.run("run -d --name agent --network front --label role=agent posing sleep 600");
+    docker.start("plain", "--network front", "sleep 600");
+    let (agent, far) = (docker.address("agent", "front"), overlay.container("h2c1").v4.to_string());
+    assert!(docker.pings("agent", &far));
+
+    // Each host alone has the rule once.
+    let policy: PolicySet = "deny icmp from role=agent to any".parse().unwrap();
+    for host in ["h1", "h2"] {
+        overlay.change(host, &Request::PolicyApply { policy: Some(policy.clone()) }).unwrap();
+        Denial::new(&overlay.lab, &[host], &["policy_deny"]).of(|| Ok(docker.misses("agent", &far))).unwrap();
+        assert!(docker.misses("agent", &far) && docker.pings("plain", &far), "{host}");
+        apply(&overlay, &[]);
+    }
+
+    // A lease that 0.6.0 has written lacks the weak labels, and the plugin supplies them.
+    docker.kill_plugin();
+    overlay.lab.stop_daemon("h1").unwrap();
+    for file in std::fs::read_dir(overlay.lab.host("h1").unwrap().path("/var/lib/overlay/leases")).unwrap() {
+        let path = file.unwrap().path();
+        let mut lease: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        lease.as_object_mut().unwrap().remove("weak_labels");
+        std::fs::write(path, lease.to_string()).unwrap();
+    }
+    overlay.lab.start_daemon("h1").unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
+    let is_shown = || overlay.lab.ctl_ok("h1", &["endpoint", "show", &agent]).unwrap().contains("role=agent (only");
+    assert!(!is_shown());
+    docker.start_plugin();
+    wait_for("the weak label to be supplied", LIMIT, || is_shown().then_some(())).unwrap();
+
+    apply(&overlay, &["allow icmp from role=agent to any", "deny icmp from any to any"]);
+    let verdict = overlay.lab.ctl("h1", &["policy", "test", &agent, &far, "icmp"]).unwrap();
+    assert!(String::from_utf8_lossy(&verdict.stdout).contains("`role=agent` is only a weak label"), "{verdict:?}");
+
+    apply(&overlay, &[]);
+    docker.run("rm -f agent plain");
+    docker.run("network rm front");
+    nothing_left(&overlay, "h1");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn labels_that_dockerd_did_not_tell_yet_are_unknown_and_not_none() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
