@@ -8,6 +8,7 @@ use std::path::Path;
 use overlay_control::api::{
     ApiError, DomainTest, Done, PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, call,
 };
+use overlay_control::check_rules;
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_dataplane::{CompiledPolicy, PolicyWarning};
@@ -39,7 +40,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: PolicyCommand) -> CliResult {
         PolicyCommand::Rollback { revision, confirm } => cluster_policy::roll_back(context, revision, confirm),
         PolicyCommand::Status => cluster_policy::status(context),
         PolicyCommand::Diff { file } => {
-            let policy = file.as_deref().map(read).transpose()?.map(|file| file.policy);
+            let policy = file.as_deref().map(read_unchecked).transpose()?.map(|file| file.policy);
             cluster_policy::diff(context, policy)
         }
         PolicyCommand::Record { time, stop, delete } => recording::record(context, time, stop, delete),
@@ -146,7 +147,14 @@ fn show(output: &mut Output, view: &PolicyView) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Reads a policy that is meant to be used.
 fn read(path: &Path) -> Result<PolicyFile, CliError> {
+    let file = read_unchecked(path)?;
+    check_rules(&file.policy.rules)?;
+    Ok(file)
+}
+
+fn read_unchecked(path: &Path) -> Result<PolicyFile, CliError> {
     parse(path, &read_file(path)?)
 }
 

@@ -159,14 +159,24 @@ fn policy_check_without_a_daemon_finds_all_but_unknown_names() {
         std::fs::write(&file, rules).expect("written");
         ctl(&none, &["policy", "check", file.to_str().expect("text")])
     };
-    let output = check("allow tcp/22 from host:h9 to any\nallow any from any to any\ndeny tcp/80 from any to any\n");
+    let output = check("allow tcp/22 from host:h9 to any\ndeny any from any to any\nallow tcp/80 from any to any\n");
     let shadowed = "no problems, rules: 3\n  rule 3: never applies, because rule 2 already matches all it matches\n";
     assert_eq!((code(&output), stdout(&output).as_str()), (0, shadowed));
     assert!(stderr(&output).starts_with("note: names of hosts, networks and services were not checked"));
     assert_eq!(code(&check("permit all\n")), 2);
-    let output = check("deny 22 from any to any\n");
-    assert_eq!(code(&output), 0);
-    assert!(stdout(&output).contains("rule 1: `22` is read as an IP protocol"), "{}", stdout(&output));
+}
+
+#[test]
+fn rule_that_cannot_do_what_it_says_is_refused_by_every_command() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (file, none) = (directory.path().join("rules"), directory.path().join("none.sock"));
+    std::fs::write(&file, "default members\ndeny 22 from any to role=db\n").expect("written");
+
+    for verb in [["check"].as_slice(), &["apply"], &["apply", "--local"], &["shadow"], &["try"]] {
+        let output = ctl(&none, &[&["policy"], verb, &[file.to_str().expect("text")]].concat());
+        assert_eq!(code(&output), 2, "{verb:?}");
+        assert!(stderr(&output).contains("rule 1: `22` is read as an IP protocol"), "{verb:?}: {}", stderr(&output));
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes,
 use crate::changes::director_handle::{DirectorRequest, GossipInputs};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::process::clock::unix_ms;
-use crate::state::settings::check_identities;
+use crate::state::settings::{check_changed_policy, check_identities};
 
 impl Driver {
     /// Replies may find their request timed out, which is not an error.
@@ -121,11 +121,14 @@ impl Driver {
         let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
         let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
         let outcome = match loaded {
-            Ok((config, text)) => self.apply_config(config).inspect(|_| {
-                *self.parts.settings.file_text.lock() = text;
-                self.parts.packet_path.offloader.take_over();
-                self.parts.tell_fast_path_the_rules();
-            }),
+            Ok((config, text)) => {
+                let checked = check_changed_policy(&self.parts.settings.config.load(), &config);
+                checked.and_then(|()| self.apply_config(config)).inspect(|_| {
+                    *self.parts.settings.file_text.lock() = text;
+                    self.parts.packet_path.offloader.take_over();
+                    self.parts.tell_fast_path_the_rules();
+                })
+            }
             Err(problems) => Err(ApiError::new(
                 Code::Config,
                 "the configuration was not reloaded",

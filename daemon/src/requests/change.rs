@@ -13,14 +13,14 @@ use overlay_wire::policy::PolicySet;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::changes::layer_editor::{LayerEditor, config_error};
-use crate::requests::policy::policy_notes::lost_protection;
+use crate::requests::policy::policy_notes::{lost_protection, with_faults};
 use crate::requests::traffic::assessment::assess_own_policy;
 use crate::requests::{done, not_found};
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::DaemonSettings;
+use crate::state::settings::{DaemonSettings, check_changed_policy, check_own_policy};
 
 /// How long a change waits for the kernel's rules; less than a request may take.
 const PLUMBING_WAIT: Duration = Duration::from_secs(3);
@@ -175,6 +175,10 @@ impl ConfigRequests {
     }
 
     pub(super) async fn policy_apply(&self, policy: Option<PolicySet>) -> Result<Response, ApiError> {
+        if let Some(policy) = &policy {
+            check_own_policy(&policy.rules, &self.settings.config.load())?;
+        }
+
         let before = self.policy_state.active(&self.settings);
         if self.policy_state.state.load().rules.is_none() {
             let own = policy.clone().map_or_else(|| self.layer_editor.policy_of_file(), |it| Ok(Arc::new(it)))?;
@@ -189,10 +193,9 @@ impl ConfigRequests {
                 Ok(changed)
             })
             .await?;
-        let mut notes: Vec<String> =
-            overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy)
-                .map(ToString::to_string)
-                .collect();
+        let snapshot = self.packet_path.shared.snapshot.load_full();
+        let mut notes =
+            with_faults(snapshot.tables.policy.rules(), overlay_director::policy_warnings(&snapshot.tables.policy));
         notes.extend(lost_protection(&before, &self.policy_state.active(&self.settings)));
         if let Some(cluster) =
             self.policy_state.state.load().tracker.active_rules().filter(|rules| rules.text.is_some())
@@ -232,7 +235,9 @@ impl ConfigRequests {
             Some(text) => Config::parse(&text.text, &text.name),
             None => self.load(),
         };
-        outcome.map(|_| done(false, Vec::new())).map_err(|problems| config_error(&problems))
+        let next = outcome.map_err(|problems| config_error(&problems))?;
+        check_changed_policy(&self.settings.config.load(), &next)?;
+        Ok(done(false, Vec::new()))
     }
 
     pub(super) fn config_diff(&self) -> Result<Response, ApiError> {

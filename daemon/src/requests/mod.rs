@@ -184,7 +184,7 @@ impl RequestDispatcher {
             Request::RouteRemove { prefix } => self.route_requests.route_remove(prefix).await,
             Request::RouteWhy { prefix } => Ok(self.route_requests.route_why(prefix)),
             Request::PolicyShow => Ok(self.policy_requests.policy_show()),
-            Request::PolicyCheck { policy } => Ok(self.policy_requests.policy_check(&policy)),
+            Request::PolicyCheck { policy } => self.policy_requests.policy_check(&policy),
             Request::PolicyApply { policy } => self.configuration.policy_apply(policy).await,
             Request::ClusterPolicy(request) => self.cluster_requests.cluster_policy(request).await,
             Request::PolicyTest(mut test) => {

@@ -12,13 +12,14 @@ use std::sync::Arc;
 
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, Response, RuleMatch};
+use overlay_control::{ApiError, check_rules};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{
     CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
 };
 use overlay_director::rules::{OverlayState, PolicyNames};
 use overlay_forwarder::underlay::route::route_to;
-use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, Selector};
+use overlay_wire::policy::{FilterAction, PolicySet, Selector};
 
 use self::names_after::NamesAfter;
 use crate::changes::director_handle::DirectorHandle;
@@ -29,7 +30,7 @@ use crate::requests::policy::policy_notes::unknown_projects;
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::DaemonSettings;
+use crate::state::settings::{DaemonSettings, domains_without_dns, published_closed_on_node};
 use overlay_wire::definition::DefinitionId;
 
 /// The outcome of a call to this host that its kernel redirects.
@@ -83,8 +84,9 @@ impl PolicyRequests {
         })
     }
 
-    pub(super) fn policy_check(&self, policy: &PolicySet) -> Response {
-        done(false, self.policy_warnings(policy))
+    pub(super) fn policy_check(&self, policy: &PolicySet) -> Result<Response, ApiError> {
+        check_rules(&policy.rules)?;
+        Ok(done(false, self.policy_warnings(policy)))
     }
 
     /// Warnings about rules that do not do what they seem to.
@@ -111,20 +113,13 @@ impl PolicyRequests {
         let names = PolicyNames::new(&config, known).with_devices(Arc::clone(&view.devices));
         let compiled = CompiledPolicy::compile(policy, &NamesAfter { names, changes, view: &view, services });
         let doubts = policy.doubts();
-        let without_dns = (compiled.has_domain_rules() && !config.dns.enabled)
-            .then(|| "rules with a domain match nothing here, because `dns.enabled` is false".to_owned());
-        let on_node =
-            (config.node.is_kubernetes_node && policy.rules.iter().any(FilterRule::closes_published)).then(|| {
-                "`published closed` has no effect on Kubernetes nodes; a NetworkPolicy closes their hostPorts"
-                    .to_owned()
-            });
-        let warnings = compiled.warnings().iter().map(ToString::to_string);
-        warnings
+        policy_notes::with_faults(&policy.rules, compiled.warnings())
+            .into_iter()
             .chain(doubts.iter().map(ToString::to_string))
             .chain(unknown_projects(policy, &view.identities))
             .chain(policy_notes::mistyped_selectors(policy, &view.identities))
-            .chain(without_dns)
-            .chain(on_node)
+            .chain(domains_without_dns(&policy.rules, &config))
+            .chain(published_closed_on_node(&policy.rules, &config))
             .collect()
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use arc_swap::ArcSwap;
 use overlay_config::{Config, MembershipLayer};
 use overlay_control::{ApiError, Code};
+use overlay_wire::policy::{FilterRule, Selector};
 use parking_lot::Mutex;
 
 use crate::process::errors::config_error;
@@ -36,6 +37,42 @@ pub(crate) fn check_identities(config: &Config) -> Result<(), ApiError> {
         }
     }
     Ok(())
+}
+
+/// Checks a new policy for this host alone.
+///
+/// # Errors
+/// When a rule cannot do what it says, anywhere or with this configuration.
+pub(crate) fn check_own_policy(rules: &[FilterRule], config: &Config) -> Result<(), ApiError> {
+    overlay_control::check_rules(rules)?;
+    match domains_without_dns(rules, config).or_else(|| published_closed_on_node(rules, config)) {
+        Some(why) => {
+            let what = "a rule cannot do what it says on this host";
+            Err(ApiError::new(Code::Policy, what, why, "remove the rule; nothing was changed"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks the policy of a configuration that replaces the active one. One that stays the same is no reason to refuse other changes.
+///
+/// # Errors
+/// As [`check_own_policy`].
+pub(crate) fn check_changed_policy(active: &Config, next: &Config) -> Result<(), ApiError> {
+    if active.policy.rules == next.policy.rules { Ok(()) } else { check_own_policy(&next.policy.rules, next) }
+}
+
+/// Says that the rules with a domain cannot work on this host, if that is so.
+pub(crate) fn domains_without_dns(rules: &[FilterRule], config: &Config) -> Option<String> {
+    (!config.dns.enabled && rules.iter().any(|rule| matches!(rule.to, Selector::Domain(_))))
+        .then(|| "rules with a domain match nothing here, because `dns.enabled` is false".to_owned())
+}
+
+/// The same for the line `published closed`.
+pub(crate) fn published_closed_on_node(rules: &[FilterRule], config: &Config) -> Option<String> {
+    (config.node.is_kubernetes_node && rules.iter().any(FilterRule::closes_published)).then(|| {
+        "`published closed` has no effect on Kubernetes nodes; a NetworkPolicy closes their hostPorts".to_owned()
+    })
 }
 
 /// Counts of configuration reloads, by outcome.

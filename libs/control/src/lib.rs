@@ -14,10 +14,12 @@ pub mod frame;
 mod manual;
 mod name_list;
 pub mod problem_codes;
+mod rule_faults;
 pub mod time;
 
 pub use api::{ApiError, Event, Request, Response};
 pub use client::{Call, ControlClient, ControlError};
 pub use codes::Code;
 pub use problem_codes::{INSTALL_TABLES, ProblemCode, first_names};
+pub use rule_faults::check_rules;
 pub use time::Timestamp;

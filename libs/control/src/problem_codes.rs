@@ -236,7 +236,7 @@ problem_codes! {
         "Yes, but Docker containers with `overlay.*` labels are outside the overlay."
         "[Move their project](../guide/compose.md#migrate-your-own-project), or remove the labels.";
     LabelsLeftOut "LABELS_LEFT_OUT" Host Flows
-        "Yes, but rules do not see some labels of the named containers."
+        "Yes, but some labels of the named containers are [weak](containers.md#weak-labels)."
         "Create them again with fewer labels.";
     LabelsUnknown "LABELS_UNKNOWN" Host MayStop
         "Not where a rule needs the labels of the named containers."
@@ -250,6 +250,9 @@ problem_codes! {
     MeshDown "MESH_DOWN" Host MayStop
         "Not from this host to services in the mesh, nor to its instances under rules about requests."
         "Read `journalctl -u overlay-mesh`, or in Kubernetes the log of the node's pod of `overlay-mesh`.";
+    MeshGuardBypassed "MESH_GUARD_BYPASSED" Host Flows
+        "Yes, also from clients that a service's login or `sources` should keep out, if they call an instance directly."
+        "Remove those keys, and guard the service with [`http` rules](mesh.md#l7-rules).";
     MeshUnserved "MESH_UNSERVED" Host MayStop
         "Not to the named service or instance."
         "Follow the problem's next step.";
@@ -296,7 +299,7 @@ problem_codes! {
         "Yes, under the previous rules."
         "Upgrade this host, or publish rules that it understands.";
     PolicyRule "POLICY_RULE" Host Flows
-        "Yes, but a rule is misleading."
+        "Yes, but a rule does not do what it says. If it refuses something, that may be open."
         "Correct it.";
     ProxyBlocked "PROXY_BLOCKED" Host Flows
         "Yes, but a [firewall](../guide/firewalls.md) keeps visitors from this host's proxy."

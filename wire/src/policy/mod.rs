@@ -11,6 +11,7 @@
 //! ranges.
 
 pub mod domain;
+mod fault;
 mod file;
 mod parse;
 mod print;
@@ -23,6 +24,7 @@ mod tests;
 mod warning;
 mod wrapped;
 
+pub use fault::RuleFault;
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
 pub use requests::{RequestCheck, RequestMatcher, RequestMatcherError};

@@ -41,12 +41,13 @@ use crate::process::upgrades::Upgrades;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
 use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
+use crate::requests::policy::policy_notes::with_faults;
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::DaemonSettings;
+use crate::state::settings::{DaemonSettings, domains_without_dns};
 
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
@@ -404,11 +405,14 @@ impl StatusReport {
                 },
             });
         }
-        for warning in overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy) {
+        let snapshot = self.packet_path.shared.snapshot.load_full();
+        let policy = &snapshot.tables.policy;
+        let of_rules = with_faults(policy.rules(), overlay_director::policy_warnings(policy));
+        for why in of_rules.into_iter().chain(domains_without_dns(policy.rules(), &config)) {
             problems.push(Problem {
                 code: ProblemCode::PolicyRule.into(),
                 what: "a policy rule does not do what it seems to".to_owned(),
-                why: warning.to_string(),
+                why,
                 next: "correct or remove the rule; `overlayctl policy show` lists them".to_owned(),
             });
         }

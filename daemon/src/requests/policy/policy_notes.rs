@@ -3,8 +3,22 @@
 use std::collections::{BTreeSet, HashSet};
 
 use overlay_control::first_names;
+use overlay_dataplane::PolicyWarning;
 use overlay_routing::address_labels::AddressLabels;
-use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector, project};
+use overlay_wire::policy::{
+    DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleFault, RuleOptions, Selector, project,
+};
+
+/// Describes the rules that cannot do what they say, which only a stored policy has, and then the compiler's warnings about others.
+pub(crate) fn with_faults<'a>(
+    rules: &[FilterRule],
+    warnings: impl IntoIterator<Item = &'a PolicyWarning>,
+) -> Vec<String> {
+    let faults = RuleFault::find_all(rules);
+    let is_repetition = |warning: &&PolicyWarning| matches!(warning, PolicyWarning::Shadowed { rule, .. } if faults.iter().any(|fault| fault.rule == *rule));
+    let others = warnings.into_iter().filter(|warning| !is_repetition(warning)).map(ToString::to_string);
+    faults.iter().map(ToString::to_string).chain(others).collect()
+}
 
 /// Warns of the projects and their services that no container has. They may be misspelled, or only stopped.
 pub(crate) fn unknown_projects(policy: &PolicySet, identities: &AddressLabels) -> Vec<String> {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use overlay_control::api::ChangeSource;
-use overlay_control::{ApiError, Code};
+use overlay_control::{ApiError, Code, check_rules};
 use overlay_routing::definitions::DefinitionEntry;
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::definition::DefinitionKind;
@@ -45,10 +45,12 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
 
         match change_to(text, proposal, &tracker) {
             Ok(None) => {}
-            Ok(Some(change)) => match policy_edit(change, &tracker, &proposal.current, now) {
-                Ok(made) => review.edits.push(made.edit),
-                Err(error) => review.refuse(key, None, error),
-            },
+            Ok(Some(change)) => {
+                match check_new_rules(&change).and_then(|()| policy_edit(change, &tracker, &proposal.current, now)) {
+                    Ok(made) => review.edits.push(made.edit),
+                    Err(error) => review.refuse(key, None, error),
+                }
+            }
             Err(first) => {
                 for why in errors(text.unwrap_or_default(), &first) {
                     review.refuse(key, None, ApiError::new(Code::Policy, UNCHANGED, why, "correct the policy's rules"));
@@ -57,6 +59,11 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
         }
     }
     review
+}
+
+fn check_new_rules(change: &PolicyChange) -> Result<(), ApiError> {
+    let PolicyChange::Apply(text, _) = change else { return Ok(()) };
+    text.parse::<PolicySet>().map_or(Ok(()), |policy| check_rules(&policy.rules))
 }
 
 fn change_to(

@@ -71,6 +71,20 @@ fn removal_on_trial_ends_by_verdict_or_by_time() {
 }
 
 #[test]
+fn rule_that_cannot_work_is_refused_unless_it_is_stored_already() {
+    let text = "deny 22 from any to role=db\n";
+    let refused = review(&with_rules(), Some(text), None);
+    assert!(refused.edits.is_empty() && format!("{:?}", refused.faults).contains("write tcp/22"), "{refused:?}");
+
+    let (mut current, now) = (Definitions::default(), crate::ClockReading { instant: Instant::now(), unix_ms: NOW_MS });
+    let change = super::PolicyChange::Apply(text.to_owned(), None);
+    let made = super::policy_edit(change, &PolicyTracker::default(), &current, now).unwrap();
+    commit(&mut current, [made.edit]);
+    assert_eq!(exported(&current, NOW_MS).as_deref(), Some(text));
+    assert!(review(&current, Some(text), None).faults.is_empty());
+}
+
+#[test]
 fn several_wrong_lines_are_all_named() {
     let review = review(&with_rules(), Some("permit all\ndeny any from any to any\ndefault maybe\n"), None);
     let lines: Vec<&str> = review.faults.iter().map(|fault| &fault.error.why[..6]).collect();
