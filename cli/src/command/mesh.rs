@@ -191,6 +191,7 @@ impl<'a> RulesEdit<'a> {
             return Err(misplaced(&self.key.name, key));
         }
         ServiceRules::parse(&self.key.name, &text)
+            .and_then(|rules| rules.check_guards())
             .map_err(|fault| definition::usage(DefinitionKind::SERVICE_RULES, fault))?;
         Ok(Some(current.change(&self.key, Some(text))))
     }

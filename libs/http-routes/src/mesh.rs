@@ -1,7 +1,10 @@
 //! The definitions of the mesh: the rules of a service, which are those of a site, and the settings of its proxies.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
+use crate::Rule;
 use crate::proxy::ProxyDefinition;
 use crate::site::{self, DESTINATIONS, Site, make_lists};
 use crate::site_urls::urls_of;
@@ -57,6 +60,32 @@ impl ServiceRules {
         }
         Ok(Self { ports, text, site })
     }
+
+    /// Refuses logins and lists of sources. They apply only at the service's address, so any client gets round them by calling an
+    /// instance. [`Self::parse`] accepts them, because stored rules must keep what protection they give.
+    ///
+    /// # Errors
+    /// With all such keys.
+    pub fn check_guards(&self) -> Result<(), ValidationError> {
+        let of_rule = |rule: &Rule| {
+            [
+                ("basic_auth", !rule.basic_auth.is_empty()),
+                ("jwt", rule.jwt.is_some()),
+                ("forward_auth", rule.forward_auth.is_some()),
+                ("sources", !rule.sources.is_empty()),
+                ("deny_sources", !rule.deny_sources.is_empty()),
+            ]
+        };
+        let set = self.site.rules.iter().flat_map(of_rule).filter(|(_, is_set)| *is_set);
+        let keys: BTreeSet<&str> = set.map(|(key, _)| key).collect();
+        if keys.is_empty() {
+            return Ok(());
+        }
+
+        let why = "this cannot guard a service, because a client can call a container by its own name; use the policy, as in \
+                   `allow tcp/80 from role=web to service:NAME http GET`, or put a site in front";
+        Err(ValidationError::new(Vec::from_iter(keys).join(", "), why))
+    }
 }
 
 /// Parses and checks the definition of the mesh.
@@ -99,5 +128,14 @@ mod tests {
         }
         assert_eq!(settings(r#"{"acme":true}"#).unwrap_err().key, "acme");
         assert_eq!(settings("{}").unwrap().max_connections, 16_384);
+    }
+
+    #[test]
+    fn guards_that_a_client_can_get_round_load_and_are_named() {
+        let check = |text: &str| ServiceRules::parse("api", text).unwrap().check_guards().map_err(|fault| fault.key);
+        assert_eq!(check(r#"{"timeout":"5s"}"#), Ok(()));
+        assert_eq!(check(r#"{"forward_auth":{"to":"login"}}"#), Err("forward_auth".to_owned()));
+        let both = r#"{"sources":"10.0.0.0/8","rule":[{"path":"/admin","deny_sources":"10.1.0.0/16"}]}"#;
+        assert_eq!(check(both), Err("deny_sources, sources".to_owned()));
     }
 }

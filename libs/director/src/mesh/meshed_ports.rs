@@ -28,11 +28,17 @@ pub(crate) struct MeshedPorts {
     pub former: Vec<FormerInstance>,
     /// The services that were put into the mesh and have no port there, each with the reason.
     pub left_out: Vec<(String, String)>,
+    /// The services whose stored rules have guards that a client can get round, each with the keys and the reason.
+    pub bypassed_guards: Vec<(String, String)>,
 }
 
 impl MeshedPorts {
     /// Adds the overlay's own services that a definition or their labels have put into the mesh.
     pub(crate) fn add_own(&mut self, definitions: &MeshDefinitions, catalogue: &Catalogue) {
+        for (name, outline) in &definitions.services {
+            self.bypassed_guards.extend(outline.bypassed_guards.clone().map(|why| (name.clone(), why)));
+        }
+
         for (name, service) in &catalogue.services {
             let (outline, source) = match definitions.services.get(&**name) {
                 Some(outline) => (Arc::clone(outline), "definition"),

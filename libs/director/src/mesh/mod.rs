@@ -79,7 +79,7 @@ impl MeshPlanner {
 
     /// Works out everything that follows from the ports that are in the mesh now.
     pub(crate) fn plan(&mut self, switched: MeshedPorts, now_ms: u64) -> MeshPlan {
-        let MeshedPorts { ports, mut pools, shares, former, left_out, .. } = switched;
+        let MeshedPorts { ports, mut pools, shares, former, left_out, bypassed_guards, .. } = switched;
         self.forget_ended(&former);
 
         let mut plan = MeshPlan { shares, former, ..MeshPlan::default() };
@@ -110,6 +110,7 @@ impl MeshPlanner {
         let has_capacity = self.number_instances();
         pools.values_mut().for_each(|instances| instances.retain(|it| self.numbers.contains_key(&it.address)));
         plan.problems = problems(&plan.list, left_out, has_capacity);
+        plan.problems.extend(bypassed_guards.into_iter().take(MAX_SHOWN).map(guard_problem));
         for TrackedMeshPort { service, ends_ms, targets } in self.ports.values() {
             plan.services.push(service.clone());
             let (at, to) = (addresses(service).collect(), targets.keys().copied().collect());
@@ -157,6 +158,17 @@ fn hash_address(instance: SocketAddr) -> u16 {
         IpAddr::V6(address) => (address.to_bits() >> 64) as u64 ^ (address.to_bits() as u64).rotate_left(24),
     };
     ((bits.rotate_left(16) ^ u64::from(instance.port())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
+}
+
+fn guard_problem((service, why): (String, String)) -> Problem {
+    Problem {
+        code: ProblemCode::MeshGuardBypassed.into(),
+        what: format!("the instances of {service} answer clients that its rules refuse"),
+        why,
+        next: format!(
+            "guard it in the policy, and then run `overlayctl service set {service}` with `--unset KEY` for each key"
+        ),
+    }
 }
 
 fn problems(list: &[MeshServiceInfo], left_out: Vec<(String, String)>, has_capacity: bool) -> Vec<Problem> {

@@ -64,3 +64,17 @@ fn port_that_has_left_the_mesh_loses_an_instance_that_ends() {
         assert_eq!(plan.pools["api"].is_empty(), has_ended);
     }
 }
+
+#[test]
+fn stored_guard_that_a_client_can_get_round_is_a_problem() {
+    let codes = |text: &str| {
+        let outline = crate::sites::ServiceOutline::parse("api", text).unwrap();
+        let definitions =
+            crate::sites::MeshDefinitions { services: [("api".to_owned(), outline.into())].into(), settings: None };
+        let mut ports = MeshedPorts::default();
+        ports.add_own(&definitions, &overlay_services::Catalogue::default());
+        Vec::from_iter(MeshPlanner::default().plan(ports, 0).problems.into_iter().map(|problem| problem.code))
+    };
+    assert_eq!(codes(r#"{"sources":"10.0.0.0/8"}"#), ["MESH_GUARD_BYPASSED"]);
+    assert_eq!(codes("{}"), [""; 0]);
+}

@@ -133,6 +133,9 @@ impl<'a> SiteReviewer<'a> {
             return Err(ValidationError::new("", format!("write its name as {name}")));
         }
         let definition = HttpDefinition::parse(key, text)?;
+        if let HttpDefinition::ServiceRules(rules) = &definition {
+            rules.check_guards()?;
+        }
         let before = self.current_text(key).and_then(|text| HttpDefinition::parse(key, text).ok());
         self.check_sets(&definition, before.as_ref())?;
         self.check_hosts(key, &definition, before.as_ref());

@@ -164,12 +164,16 @@ pub struct ServiceOutline {
     pub(crate) site_text: String,
     pub(crate) ports: Vec<u16>,
     pub(crate) targets: BTreeSet<RuleTarget>,
+    /// The guards that would be refused if the rules were written now.
+    pub(crate) bypassed_guards: Option<String>,
 }
 
 impl ServiceOutline {
     pub(crate) fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
-        let ServiceRules { ports, text: site_text, site } = ServiceRules::parse(name, text)?;
-        Ok(Self { text: text.to_owned(), site_text, ports, targets: site.targets() })
+        let rules = ServiceRules::parse(name, text)?;
+        let bypassed_guards = rules.check_guards().err().map(|fault| fault.to_string());
+        let ServiceRules { ports, text: site_text, site } = rules;
+        Ok(Self { text: text.to_owned(), site_text, ports, targets: site.targets(), bypassed_guards })
     }
 }
 
