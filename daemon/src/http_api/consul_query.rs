@@ -11,6 +11,7 @@ use overlay_services::consul::{ConsulFilter, duration};
 use rand_core::{Rng as _, UnwrapErr};
 
 use super::HttpState;
+use super::container_access::RequestClient;
 use super::refusal::HttpError;
 
 /// The default and the longest wait of a blocking query.
@@ -59,6 +60,7 @@ impl<S: Sync> FromRequestParts<S> for QueryParams {
 /// A read request of a Consul client.
 #[derive(Clone, Debug)]
 pub(super) struct ConsulQuery {
+    pub(super) client: RequestClient,
     pub(super) path: String,
     pub(super) pairs: QueryParams,
     pub(super) filter: ConsulFilter,
@@ -69,7 +71,12 @@ pub(super) struct ConsulQuery {
 }
 
 impl ConsulQuery {
-    pub(super) fn new(path: &str, pairs: QueryParams, datacenter: &str) -> Result<Self, HttpError> {
+    pub(super) fn new(
+        client: RequestClient,
+        path: &str,
+        pairs: QueryParams,
+        datacenter: &str,
+    ) -> Result<Self, HttpError> {
         let bad = |message: String| HttpError::new(StatusCode::BAD_REQUEST, message);
         let is_given = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
         if let Some(name) = FILTERS.into_iter().find(|name| is_given(name)) {
@@ -98,7 +105,14 @@ impl ConsulQuery {
             near: pairs.get("near").map(str::to_owned),
         };
         // Clients send 0 before they know an index.
-        Ok(Self { path: path.to_owned(), filter, index: index.filter(|index| *index != 0), wait: wait + jitter, pairs })
+        Ok(Self {
+            client,
+            path: path.to_owned(),
+            filter,
+            index: index.filter(|index| *index != 0),
+            wait: wait + jitter,
+            pairs,
+        })
     }
 }
 
@@ -110,9 +124,10 @@ impl FromRequestParts<Arc<HttpState>> for ConsulQuery {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, http: &Arc<HttpState>) -> Result<Self, HttpError> {
+        let client = RequestClient::from_request_parts(parts, http).await?;
         let config = http.parts.settings.config.load();
         let pairs = QueryParams::new(parts.uri.query().unwrap_or_default());
-        let mut query = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
+        let mut query = Self::new(client, parts.uri.path(), pairs, &config.services.datacenter)?;
         // Every client is on this host.
         if let Some(near) = query.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
             near.clone_from(&config.node.name);
@@ -126,7 +141,7 @@ mod tests {
     use super::*;
 
     fn query(text: &str) -> Result<ConsulQuery, HttpError> {
-        ConsulQuery::new("/", QueryParams::new(text), "overlay")
+        ConsulQuery::new(RequestClient(None), "/", QueryParams::new(text), "overlay")
     }
 
     #[test]

@@ -69,17 +69,23 @@ fn missing() -> HttpError {
 /// The instances that `find` chooses, in the form that is asked for.
 async fn list(
     http: &HttpState,
+    by: &RequestClient,
     uri: &Uri,
     headers: &HeaderMap,
     forms: ListRenderers,
     find: impl FnOnce(&Catalogue) -> Option<Vec<EurekaInstance<'_>>>,
 ) -> EurekaResult {
     http.warmed_up().await;
-    let watched = http.parts.service_state.catalogue.load();
+    let watched = http.catalogue_for(by);
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
-    let key = ResponseKey { path, filter: ConsulFilter::default(), index: watched.index(&WatchScope::All) };
+    let key = ResponseKey {
+        container: by.container(),
+        path,
+        filter: ConsulFilter::default(),
+        index: watched.index(&WatchScope::All),
+    };
     let body = http.response_cache.get(key, || match kind {
         "application/json" => text(&(forms.json)(&found)),
         _ => (forms.xml)(&found).into_bytes(),
@@ -87,41 +93,46 @@ async fn list(
     Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
-async fn apps(State(http): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> EurekaResult {
-    list(&http, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
+async fn apps(State(http): State<Arc<HttpState>>, by: RequestClient, uri: Uri, headers: HeaderMap) -> EurekaResult {
+    list(&http, &by, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
 }
 
 async fn app(
     State(http): State<Arc<HttpState>>,
+    by: RequestClient,
     Path(app): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> EurekaResult {
-    list(&http, &uri, &headers, APP, |all| Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty()))
-        .await
+    list(&http, &by, &uri, &headers, APP, |all| {
+        Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty())
+    })
+    .await
 }
 
 async fn vip(
     State(http): State<Arc<HttpState>>,
+    by: RequestClient,
     Path(vip): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> EurekaResult {
-    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Plain, &vip))).await
+    list(&http, &by, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Plain, &vip))).await
 }
 
 async fn secure_vip(
     State(http): State<Arc<HttpState>>,
+    by: RequestClient,
     Path(vip): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> EurekaResult {
-    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Secure, &vip))).await
+    list(&http, &by, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Secure, &vip))).await
 }
 
-async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> EurekaResult {
+async fn one(http: &HttpState, by: &RequestClient, headers: &HeaderMap, app: Option<&str>, id: &str) -> EurekaResult {
     http.warmed_up().await;
-    let watched = http.parts.service_state.catalogue.load();
+    let watched = http.catalogue_for(by);
     let all = eureka::instances(&watched.catalogue, app);
     let found: &EurekaInstance<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;
     if wants_json(headers) {
@@ -132,18 +143,20 @@ async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str)
 
 async fn instance(
     State(http): State<Arc<HttpState>>,
+    by: RequestClient,
     Path((app, id)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> EurekaResult {
-    one(&http, &headers, Some(&app), &id).await
+    one(&http, &by, &headers, Some(&app), &id).await
 }
 
 async fn instance_by_id(
     State(http): State<Arc<HttpState>>,
+    by: RequestClient,
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> EurekaResult {
-    one(&http, &headers, None, &id).await
+    one(&http, &by, &headers, None, &id).await
 }
 
 async fn register(

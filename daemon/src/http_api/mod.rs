@@ -4,12 +4,13 @@
 //! therefore cost at most one processor and delay neither gossip nor the packet path. It listens on loopback and on a
 //! socket file, and anyone who can connect may read. Write access is decided as on the control socket (`caller.rs`),
 //! and writes take the same path as those from the command line. This host's containers are admitted too (`container_access.rs`),
-//! as far as the configuration allows.
+//! as far as the configuration allows, and see only what they may call (`container_view.rs`).
 
 mod caller;
 mod consul;
 mod consul_query;
 mod container_access;
+mod container_view;
 mod eureka;
 mod listener;
 mod machine;
@@ -60,6 +61,8 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::DaemonSettings;
+use container_access::RequestClient;
+use container_view::ContainerViews;
 use listener::{HttpListener, per_client};
 use memory::MemoryBudget;
 use refusal::HttpError;
@@ -99,6 +102,7 @@ struct HttpState {
     waiters: BlockingQueries,
     wait_slots: Arc<Semaphore>,
     response_cache: RenderCache,
+    container_views: ContainerViews,
     warmed_up: watch::Sender<bool>,
     /// A halt ends blocking queries and event streams early.
     shutdown: watch::Receiver<ShutdownMode>,
@@ -125,6 +129,7 @@ impl HttpState {
             waiters: BlockingQueries::default(),
             wait_slots: Arc::new(Semaphore::new(wait_slots)),
             response_cache: RenderCache::default(),
+            container_views: ContainerViews::default(),
             warmed_up: watch::Sender::new(false),
         }
     }
@@ -151,19 +156,23 @@ impl HttpState {
         Ok(WaitSlot { _permit: permit, metrics })
     }
 
-    /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
+    /// The catalogue that a client may see, once the index of `part` differs from `known` or `wait` has passed.
     async fn after(
         &self,
+        client: &RequestClient,
         part: &WatchScope,
         known: Option<u64>,
         wait: Duration,
     ) -> Result<Arc<IndexedCatalogue>, HttpError> {
-        let view = &self.parts.service_state.catalogue;
-        let now = view.load();
+        let now = self.catalogue_for(client);
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
         let _slot = self.wait_slot()?;
-        self.unless_shut_down(self.waiters.wait(view, part, known, wait)).await;
-        Ok(view.load())
+        if client.container().is_some() {
+            self.unless_shut_down(tokio::time::timeout(wait, self.view_changed(client, part, known))).await;
+        } else {
+            self.unless_shut_down(self.waiters.wait(&self.parts.service_state.catalogue, part, known, wait)).await;
+        }
+        Ok(self.catalogue_for(client))
     }
 
     /// Waits for something, but not beyond a halt.

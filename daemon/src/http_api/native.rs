@@ -11,9 +11,10 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use overlay_control::api::{
-    Event, FlowSelector, MeshRequest, Request, Response as ControlResponse, ServiceRequest, ServiceResponse,
-    WAIT_BOUNDS_MS,
+    Event, FlowSelector, InstanceInfo, MeshRequest, Request, Response as ControlResponse, ServiceInfo, ServiceRequest,
+    ServiceResponse, WAIT_BOUNDS_MS,
 };
+use overlay_services::Catalogue;
 use overlay_services::catalogue::HostPresence;
 use overlay_wire::service::{Registration, ServiceDefinition};
 use serde::Deserialize;
@@ -65,21 +66,39 @@ impl HttpState {
         self.ask(Request::Service(request)).await
     }
 
-    async fn services(&self, name: Option<String>) -> Result<Vec<overlay_control::api::ServiceInfo>, HttpError> {
-        let request = name.map_or(ServiceRequest::List, |name| ServiceRequest::Show { name });
-        match self.ask_services(request).await? {
-            ControlResponse::Service(response) => match *response {
-                ServiceResponse::Services(services) => Ok(services),
-                _ => Err(unexpected()),
-            },
-            _ => Err(unexpected()),
+    /// The services that a client may see: all, or the one with a name.
+    async fn services(&self, by: &RequestClient, name: Option<String>) -> Result<Vec<ServiceInfo>, HttpError> {
+        let visible = by.container().map(|_| self.catalogue_for(by));
+        // A hidden service must look like one that does not exist.
+        if let Some((visible, name)) = visible.as_ref().zip(name.as_deref())
+            && !visible.catalogue.services.contains_key(name)
+        {
+            let message = "there is no such service, or this container may not call it; see /v1/overlay/services";
+            return Err(HttpError::new(StatusCode::NOT_FOUND, message));
         }
+
+        let request = name.map_or(ServiceRequest::List, |name| ServiceRequest::Show { name });
+        let ControlResponse::Service(response) = self.ask_services(request).await? else { return Err(unexpected()) };
+        let ServiceResponse::Services(services) = *response else { return Err(unexpected()) };
+        let Some(visible) = visible else { return Ok(services) };
+        Ok(services.into_iter().filter_map(|service| visible_part(service, &visible.catalogue)).collect())
     }
 
     async fn change(&self, request: ServiceRequest) -> NativeResult {
         self.ask_services(request).await?;
         Ok(answer(StatusCode::OK, &json!({ "changed": true })))
     }
+}
+
+/// Narrows a service to what a container's view of the catalogue has of it.
+fn visible_part(service: ServiceInfo, view: &Catalogue) -> Option<ServiceInfo> {
+    let visible = view.services.get(service.name.as_str())?;
+    let instances = service.instances.into_iter().filter_map(|info| {
+        let mut members = visible.members.iter();
+        let member = members.find(|member| *member.node == *info.host && member.instance.id == info.instance.id)?;
+        Some(InstanceInfo { instance: member.instance.clone(), ..info })
+    });
+    Some(ServiceInfo { instances: instances.collect(), ports: visible.ports.clone(), ..service })
 }
 
 pub(super) fn unexpected() -> HttpError {
@@ -169,12 +188,12 @@ async fn checks(State(http): State<Arc<HttpState>>) -> Response {
     answer(StatusCode::OK, &http.parts.service_state.registry.checks())
 }
 
-async fn services(State(http): State<Arc<HttpState>>) -> NativeResult {
-    Ok(answer(StatusCode::OK, &http.services(None).await?))
+async fn services(State(http): State<Arc<HttpState>>, by: RequestClient) -> NativeResult {
+    Ok(answer(StatusCode::OK, &http.services(&by, None).await?))
 }
 
-async fn service(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
-    Ok(answer(StatusCode::OK, &http.services(Some(name)).await?.first()))
+async fn service(State(http): State<Arc<HttpState>>, by: RequestClient, Path(name): Path<String>) -> NativeResult {
+    Ok(answer(StatusCode::OK, &http.services(&by, Some(name)).await?.first()))
 }
 
 async fn define(State(http): State<Arc<HttpState>>, Path(name): Path<String>, body: Bytes) -> NativeResult {
@@ -187,13 +206,13 @@ async fn remove(State(http): State<Arc<HttpState>>, Path(name): Path<String>) ->
     http.change(ServiceRequest::Remove { name }).await
 }
 
-async fn instances_of(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
-    let services = http.services(Some(name)).await?;
+async fn instances_of(State(http): State<Arc<HttpState>>, by: RequestClient, Path(name): Path<String>) -> NativeResult {
+    let services = http.services(&by, Some(name)).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
-async fn instances(State(http): State<Arc<HttpState>>) -> NativeResult {
-    let services = http.services(None).await?;
+async fn instances(State(http): State<Arc<HttpState>>, by: RequestClient) -> NativeResult {
+    let services = http.services(&by, None).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
@@ -201,9 +220,11 @@ async fn instances(State(http): State<Arc<HttpState>>) -> NativeResult {
 async fn instance(State(http): State<Arc<HttpState>>, by: RequestClient, Path(id): Path<String>) -> NativeResult {
     let own = http.parts.service_state.registry.registrations();
     let found = own.into_iter().find(|(registration, _)| registration.id == id);
-    let (mut registration, origin) = found.ok_or_else(|| {
+    let visible = http.local_instances_for(&by).remove(&id);
+    let ((mut registration, origin), visible) = found.zip(visible).ok_or_else(|| {
         HttpError::new(StatusCode::NOT_FOUND, "there is no such instance on this host; see /v1/overlay/instances")
     })?;
+    registration.meta.retain(|key, _| visible.meta.contains_key(key));
     let open = http.parts.service_state.registry.checks_for(by.actor());
     registration.checks.retain(|check| open.iter().any(|known| known.spec == *check));
     Ok(answer(StatusCode::OK, &json!({ "registration": registration, "origin": origin })))

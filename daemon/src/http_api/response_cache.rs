@@ -1,6 +1,7 @@
 //! A cache of rendered responses. A change wakes all watchers of a part at once, and they all get the same bytes.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 
 use axum::body::Bytes;
 use overlay_services::consul::ConsulFilter;
@@ -13,6 +14,8 @@ const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// Everything that a response depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ResponseKey {
+    /// The container that asks. All users of the host see the same.
+    pub(super) container: Option<IpAddr>,
     pub(super) path: String,
     pub(super) filter: ConsulFilter,
     pub(super) index: u64,
@@ -31,7 +34,9 @@ impl RenderCache {
         }
         let bytes = Bytes::from(make());
         // Responses with an older index are never requested again.
-        cache.retain(|(known, _)| known.path != key.path || known.filter != key.filter);
+        cache.retain(|(known, _)| {
+            known.container != key.container || known.path != key.path || known.filter != key.filter
+        });
         cache.push_back((key, bytes.clone()));
         while cache.len() > MAX_ANSWERS || cache.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > MAX_BYTES {
             cache.pop_front();
@@ -48,7 +53,7 @@ mod tests {
     fn answer_is_made_once_for_each_number_and_what_is_kept_is_bounded() {
         let (response_cache, mut made) = (RenderCache::default(), 0);
         let mut ask = |path: &str, index, bytes| {
-            let key = ResponseKey { path: path.to_owned(), filter: ConsulFilter::default(), index };
+            let key = ResponseKey { container: None, path: path.to_owned(), filter: ConsulFilter::default(), index };
             response_cache.get(key, || {
                 made += 1;
                 vec![0; bytes]
@@ -62,7 +67,8 @@ mod tests {
         assert_eq!(ask("/large", 1, MAX_BYTES + 1), 4);
         assert!(response_cache.0.lock().is_empty());
         let mut ask = |number: usize| {
-            let key = ResponseKey { path: number.to_string(), filter: ConsulFilter::default(), index: 1 };
+            let key =
+                ResponseKey { container: None, path: number.to_string(), filter: ConsulFilter::default(), index: 1 };
             response_cache.get(key, Vec::new);
         };
         (0..2 * MAX_ANSWERS).for_each(&mut ask);

@@ -17,6 +17,7 @@ use serde_json::json;
 use super::HttpState;
 use super::consul::text;
 use super::consul_query::QueryParams;
+use super::container_access::RequestClient;
 use super::refusal::{NativeError, json as answer};
 use super::response_cache::ResponseKey;
 use crate::health::metrics::{CONTENT_TYPE, MetricsSource as _};
@@ -33,13 +34,17 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/readyz", get(ready))
 }
 
-async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: QueryParams) -> Response {
+async fn discover(State(http): State<Arc<HttpState>>, by: RequestClient, uri: Uri, pairs: QueryParams) -> Response {
     http.warmed_up().await;
     let selection =
         TargetFilter { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
-    let watched = http.parts.service_state.catalogue.load();
-    let key =
-        ResponseKey { path: uri.to_string(), filter: ConsulFilter::default(), index: watched.index(&WatchScope::All) };
+    let watched = http.catalogue_for(&by);
+    let key = ResponseKey {
+        container: by.container(),
+        path: uri.to_string(),
+        filter: ConsulFilter::default(),
+        index: watched.index(&WatchScope::All),
+    };
     let body = http.response_cache.get(key, || text(&targets(&watched.catalogue, &selection)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

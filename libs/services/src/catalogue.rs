@@ -16,11 +16,13 @@ use overlay_wire::service::{Health, Instance, PortProtocol, ServiceDefinition, S
 mod distance;
 mod versions;
 mod vip;
+mod visible;
 
 pub use distance::HostDistance;
 pub use versions::StoredService;
 pub(crate) use vip::VipCooldown;
 pub use vip::virtual_addresses;
+pub use visible::is_own_meta;
 
 /// Whether a host is reachable, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

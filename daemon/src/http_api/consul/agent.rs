@@ -106,7 +106,7 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
 
 pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let render = |reader: &ConsulView<'_>| {
-        let own = http.parts.service_state.registry.instances();
+        let own = http.local_instances_for(&query.client);
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
         let all: BTreeMap<&String, consul::ConsulService<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
@@ -119,7 +119,7 @@ pub(super) async fn service(
     Path(id): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    let render = |reader: &ConsulView<'_>| match http.parts.service_state.registry.instances().get(&id) {
+    let render = |reader: &ConsulView<'_>| match http.local_instances_for(&query.client).get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
             answer(StatusCode::OK, &service_of(own, port, reader.datacenter, reader.index))
@@ -165,7 +165,8 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: RequestClient
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &ConsulView<'_>| {
         let registry = &http.parts.service_state.registry;
-        let (own, of_host, known) = (registry.instances(), registry.host_checks(), LocalChecks::new(&http, &by));
+        let (own, of_host, known) =
+            (http.local_instances_for(&by), registry.host_checks(), LocalChecks::new(&http, &by));
         // The host has its checks even without an instance.
         let of_host = of_host.iter().map(|check| {
             let id = check.id.strip_prefix(HOST_CHECK).unwrap_or(&check.id).to_owned();
@@ -205,7 +206,7 @@ async fn health_of(
 ) -> ConsulResult {
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &ConsulView<'_>| {
-        let (own, known) = (http.parts.service_state.registry.instances(), LocalChecks::new(http, by));
+        let (own, known) = (http.local_instances_for(by), LocalChecks::new(http, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
         let status = match worst {

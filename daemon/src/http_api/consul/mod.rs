@@ -89,7 +89,8 @@ impl HttpState {
         self.warmed_up().await;
         let (path, filter) = (query.path.clone(), query.filter.clone());
         let render = |reader: &ConsulView<'_>| {
-            let body = self.response_cache.get(ResponseKey { path, filter, index: reader.index }, || answer(reader));
+            let key = ResponseKey { container: query.client.container(), path, filter, index: reader.index };
+            let body = self.response_cache.get(key, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
         self.read_own(query, part, render).await
@@ -102,7 +103,7 @@ impl HttpState {
         part: WatchScope,
         answer: impl FnOnce(&ConsulView<'_>) -> Response,
     ) -> Result<Response, HttpError> {
-        let watched = self.after(&part, query.index, query.wait).await?;
+        let watched = self.after(&query.client, &part, query.index, query.wait).await?;
         let config = self.parts.settings.config.load();
         let (index, datacenter) = (watched.index(&part), config.services.datacenter.as_str());
         let reader = ConsulView { catalogue: &watched.catalogue, datacenter, index, filter: &query.filter };

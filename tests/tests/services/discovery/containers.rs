@@ -3,9 +3,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use overlay_netns_harness::{Container, netns, wait_for};
-use overlay_tests::Overlay;
+use overlay_netns_harness::{Binaries, Container, netns, wait_for};
 use overlay_tests::silence::is_closed;
+use overlay_tests::{Certified, Overlay, can_make_namespaces, http, lab_name};
+use serde_json::json;
 
 use crate::discovery::{Answer, LIMIT, ask, by_file, get, overlay};
 
@@ -196,4 +197,99 @@ fn container_learns_neither_url_nor_notes_of_the_hosts_checks() {
         assert!(told.contains("vault") && !told.contains("hidden"), "{path}: {told}");
     }
     assert_eq!(ask(lab, "h1", "PUT", "/v1/agent/service/deregister/vault", "").status, 200);
+}
+
+/// Every route that names instances. `NAME` is a service, and the id of its instance.
+const INSTANCE_ROUTES: [&str; 24] = [
+    "/v1/agent/services",
+    "/v1/agent/service/NAME",
+    "/v1/agent/checks",
+    "/v1/agent/health/service/name/NAME",
+    "/v1/agent/health/service/id/NAME",
+    "/v1/catalog/services",
+    "/v1/catalog/service/NAME",
+    "/v1/catalog/node/h1",
+    "/v1/catalog/node-services/h1",
+    "/v1/health/service/NAME",
+    "/v1/health/checks/NAME",
+    "/v1/health/node/h1",
+    "/v1/health/state/any",
+    "/v1/sd/prometheus",
+    "/v1/overlay/services",
+    "/v1/overlay/services/NAME",
+    "/v1/overlay/services/NAME/instances",
+    "/v1/overlay/instances",
+    "/v1/overlay/instances/NAME",
+    "/eureka/apps",
+    "/eureka/v2/apps/NAME",
+    "/eureka/apps/NAME/NAME",
+    "/eureka/instances/NAME",
+    "/eureka/vips/NAME",
+];
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn container_sees_only_the_instances_that_it_may_call() -> anyhow::Result<()> {
+    if !can_make_namespaces("view") {
+        return Ok(());
+    }
+    let cluster = Certified::cluster(&lab_name("view"), Binaries::for_tests()?, 2)?;
+    let (lab, _logs) = (&cluster.lab, cluster.lab.logs_on_failure());
+    lab.ctl_ok("h1", &["network", "create", "cellar", "--internal"])?;
+    let cellar = lab.add_namespace("cellar")?;
+    lab.ctl_ok("h1", &["endpoint", "add", "cellar", "--netns", cellar.namespace(), "--network", "cellar"])?;
+    let (client, internal) = (lab.container("h1c1")?, lab.container("cellar")?);
+    let (near, far) = (lab.add_container("h1", "c2")?, lab.container("h2c1")?);
+
+    for (host, name, at) in
+        [("h1", "mine", &client), ("h1", "ledger", &near), ("h1", "attic", &internal), ("h2", "faraway", &far)]
+    {
+        let meta = json!({ "overlay-http": "2", "version": "7" });
+        let check = json!({ "TTL": "1h", "Status": "passing" });
+        let body = json!({ "Name": name, "Address": at.v4, "Port": 5432, "Meta": meta, "Check": check });
+        let answer = ask(lab, host, "PUT", "/v1/agent/service/register", &body.to_string());
+        assert_eq!(answer.status, 200, "{}", answer.body);
+    }
+    wait_for("the other host's", LIMIT, || get(lab, "h1", "/v1/catalog/services").json().get("faraway").map(drop))?;
+
+    let api = SocketAddr::from((lab.host("h1")?.overlay_v4(), 8500));
+    let read = |from: &Container, path: &str| ask_from(from, api, "GET", path, "").expect("an answer");
+    let assert_sees = |from: &Container, visible: &[&str]| {
+        for name in ["mine", "ledger", "attic"] {
+            for path in INSTANCE_ROUTES.map(|route| route.replace("NAME", name)) {
+                // The host's response is in the cache by the time the container asks.
+                assert!(get(lab, "h1", &path).body.to_lowercase().contains(name), "{path}");
+                let Answer { status, body, .. } = read(from, &path);
+                let is_shown = status != 404 && body.to_lowercase().contains(name);
+                assert_eq!(is_shown, visible.contains(&name), "{name} at {path}: {body}");
+                assert!(!body.contains("overlay-http") && !body.contains("overlay_http"), "{path}: {body}");
+            }
+        }
+        assert_eq!(read(from, "/v1/catalog/services").body.contains("faraway"), visible.contains(&"faraway"));
+    };
+    assert_sees(&client, &["mine", "ledger", "faraway"]);
+    assert_sees(&internal, &["attic"]);
+    assert_eq!(read(&client, "/v1/agent/service/ledger").json()["Meta"], json!({ "version": "7" }));
+    assert!(get(lab, "h1", "/v1/agent/service/ledger").body.contains("overlay-http"), "the host sees it");
+
+    let apply = |rules: &str, revision| {
+        std::fs::write(lab.host("h1")?.path("/run/overlay/rules"), rules)?;
+        lab.ctl("h1", &["policy", "apply", "/run/overlay/rules"])?;
+        cluster.wait_in_force(&["h1", "h2"], revision)
+    };
+    let known = read(&client, "/v1/health/service/ledger").index;
+    std::thread::scope(|scope| {
+        let blocked = scope.spawn(|| read(&client, &format!("/v1/health/service/ledger?index={known}&wait=10m")));
+        wait_for("the blocking query", LIMIT, || (http::waiting(lab, "h1").ok()? == 1).then_some(()))?;
+        apply("allow tcp/5432 from any to service:faraway\nallow tcp/80 from any to any\ndefault deny", 1)?;
+        let answer = blocked.join().expect("the policy ends it");
+        assert!(answer.index > known && answer.body == "[]", "{answer:?}");
+        anyhow::Ok(())
+    })?;
+    assert_sees(&client, &["mine", "faraway"]);
+
+    apply("deny tcp/5432 from any to service:faraway\ndefault open", 2)?;
+    assert_sees(&client, &["mine", "ledger"]);
+    assert_sees(&internal, &["attic"]);
+    Ok(())
 }
