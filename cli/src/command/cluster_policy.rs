@@ -36,6 +36,10 @@ pub(super) fn apply(context: &mut Context<'_>, text: String, confirm: Option<Dur
     write(context, call::cluster_policy::Apply { text, confirm_s: confirm.map(seconds) })
 }
 
+pub(super) fn enforce_shadow(context: &mut Context<'_>, revision: u64, confirm: Option<Duration>) -> CliResult {
+    write(context, call::cluster_policy::EnforceShadow { revision, confirm_s: confirm.map(seconds) })
+}
+
 pub(super) fn confirm(context: &mut Context<'_>) -> CliResult {
     write(context, call::cluster_policy::Confirm)
 }

@@ -222,11 +222,14 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> CliRe
 
 /// Completes the shadow policy from its findings, or else the active policy from the recording.
 pub(super) fn suggest_missing(context: &mut Context<'_>) -> CliResult {
-    let (revision, current) = match super::cluster_policy::shadow(context)? {
+    let shadow = super::cluster_policy::shadow(context)?;
+    let outdated = shadow.as_ref().and_then(super::shadow::outdated_warning);
+    let (revision, current) = match shadow {
         Some(shadow) => (Some(shadow.revision), shadow.text),
         None => (None, current_text(context)?),
     };
-    let fetched = fetch(context, revision)?;
+    let mut fetched = fetch(context, revision)?;
+    fetched.gaps.extend(outdated);
     print_suggestion(context, fetched, SuggestionScope::Missing, &current)
 }
 

@@ -31,14 +31,14 @@ pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> CliRes
 }
 
 pub(super) fn list(context: &mut Context<'_>) -> CliResult {
-    let (_, fetched, replay) = findings(context)?;
+    let (shadow, mut fetched, replay) = findings(context)?;
+    fetched.gaps.extend(outdated_warning(&shadow));
     recording::report(context, "policy-shadow", replay, &fetched, "no flow would have been refused")
 }
 
 pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> CliResult {
     let (shadow, fetched, replay) = findings(context)?;
-    let code = cluster_policy::apply(context, shadow.text, confirm)?;
-    context.call(call::cluster_policy::Shadow { text: None })?;
+    let code = cluster_policy::enforce_shadow(context, shadow.revision, confirm)?;
 
     context.output.flush()?;
     let breaks = replay.changed.iter().filter(|flow| flow.fate.should_be_allowed()).count();
@@ -47,6 +47,12 @@ pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> C
     }
     fetched.gaps.iter().for_each(|gap| context.output.warn(gap));
     Ok(code)
+}
+
+/// The warning for a shadow policy that cannot be enforced. Its findings do not say what it would allow again.
+pub(super) fn outdated_warning(shadow: &ShadowPolicy) -> Option<String> {
+    let ApiError { why, next, .. } = shadow.refusal.as_ref()?;
+    Some(format!("The shadow policy cannot be enforced, because {why}. To go on, {next}"))
 }
 
 fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecordings, ReplayReport), CliError> {

@@ -704,14 +704,15 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
         rules,
     };
     match request {
-        PolicyRequest::Apply { .. } | PolicyRequest::Confirm | PolicyRequest::Rollback { .. } => {
-            Response::PolicyWritten(PublishedRevision {
-                trial: None,
-                revision: 7,
-                hash: "0a1b2c3d4e5f".into(),
-                notes: vec!["rule 2 matches nothing: no member is named h9".into()],
-            })
-        }
+        PolicyRequest::Apply { .. }
+        | PolicyRequest::Confirm
+        | PolicyRequest::Rollback { .. }
+        | PolicyRequest::EnforceShadow { .. } => Response::PolicyWritten(PublishedRevision {
+            trial: None,
+            revision: 7,
+            hash: "0a1b2c3d4e5f".into(),
+            notes: vec!["rule 2 matches nothing: no member is named h9".into()],
+        }),
         PolicyRequest::Status => Response::ClusterPolicy(Box::new(ClusterPolicyStatus {
             revision: 7,
             hash: "0a1b2c3d4e5f".into(),

@@ -27,6 +27,12 @@ pub fn shadow_key() -> DefinitionId {
     DefinitionId::new(DefinitionKind::SHADOW_POLICY, "")
 }
 
+/// Returns the key of the rules that were active when the shadow policy began.
+#[must_use]
+pub fn shadow_base_key() -> DefinitionId {
+    DefinitionId::new(DefinitionKind::SHADOW_POLICY, "base")
+}
+
 /// Returns the shadow policy's revision, which is the time of its writing in Unix milliseconds, and its text.
 #[must_use]
 pub fn shadow(definitions: &Definitions) -> Option<(u64, &str)> {

@@ -1,5 +1,7 @@
 //! The policy of the whole cluster: changes are written to the store; status is put together from what the director published.
 
+mod shadow;
+
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -8,18 +10,18 @@ use overlay_config::MembershipMode;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
     BaseVersion, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState,
-    PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts, Problem, PublishedRevision, Response, ShadowPolicy,
+    PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts, Problem, PublishedRevision, Response,
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict};
 use overlay_director::{
     ClockReading, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
-use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions};
+use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_routing::policy::{PastPolicy, read_rules, stored};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, written_text};
@@ -107,29 +109,13 @@ impl ClusterPolicyRequests {
                     revision: state.tracker.newest().map_or(0, |newest| newest.revision),
                     cluster: state.tracker.document().and_then(|document| document.rules.as_deref()).map(written_text),
                     local: self.settings.config.load().policy.as_ref().clone(),
-                    shadow: stored::shadow(&self.writer.current())
-                        .map(|(revision, text)| ShadowPolicy { revision, text: text.to_owned() }),
+                    shadow: self.shadow_policy(&self.writer.current()),
                 })))
             }
-            PolicyRequest::Shadow { text } => self.write_shadow(text.as_deref().map(parse).transpose()?).await,
+            PolicyRequest::Shadow { text: Some(text) } => self.start_shadow(parse(&text)?).await,
+            PolicyRequest::Shadow { text: None } => self.stop_shadow().await,
+            PolicyRequest::EnforceShadow { revision, confirm_s } => self.enforce_shadow(revision, confirm_s).await,
         }
-    }
-
-    /// Starts, replaces or ends the shadow policy. The same text keeps its findings.
-    async fn write_shadow(&self, file: Option<PolicyFile>) -> Result<Response, ApiError> {
-        let transaction = self.writer.begin().await?;
-        let notes = file.as_ref().map(|file| self.policy_requests.policy_warnings(&file.policy)).unwrap_or_default();
-        let text = file.map(|file| file.text);
-        if stored::shadow(&transaction.current).map(|(_, text)| text) == text.as_deref() {
-            return Ok(Response::Done { changed: false, notes });
-        }
-
-        let key = stored::shadow_key();
-        let base = transaction.current.current(&key).map(|entry| entry.id());
-        let edits = vec![DefinitionEdit::Write { key, base, content: Content { text, trial: None } }];
-        let report =
-            self.writer.commit(transaction, &[], ProposalReview { edits, notes, ..ProposalReview::default() }).await?;
-        Ok(Response::Done { changed: true, notes: report.notes })
     }
 
     fn check_role(&self) -> Result<(), ApiError> {

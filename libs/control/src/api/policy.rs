@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
 use super::request_table::requests;
+use crate::ApiError;
 use crate::time::Timestamp;
 
 requests! {
@@ -37,6 +38,13 @@ requests! {
             /// The rules, as they were written; absent: the shadow policy ends.
             text: Option<String>,
         } => changes: true; answer: Done,
+        /// Publishes the shadow policy and ends it, unless the active policy has changed since it began.
+        EnforceShadow {
+            /// The shadow policy's revision. The request is refused if another one runs.
+            revision: u64,
+            /// Go back after so many seconds unless confirmed; absent: for good.
+            confirm_s: Option<u32>,
+        } => changes: true; answer: PublishedRevision,
     }
 }
 
@@ -174,4 +182,7 @@ pub struct ShadowPolicy {
     pub revision: u64,
     /// Its rules as they were written.
     pub text: String,
+    /// The reason why it cannot be enforced now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<ApiError>,
 }

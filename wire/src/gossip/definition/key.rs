@@ -44,7 +44,8 @@ impl DefinitionKind {
     /// The guards (access restrictions) that labels have left on a name.
     /// It has only removals, and each makes the hosts forget those guards.
     pub const KEPT_GUARDS: Self = Self(15);
-    /// A policy that runs beside the active one, and refuses nothing. Its name is empty.
+    /// A policy that runs beside the active one, and refuses nothing. Its name is empty, and `base` has the rules that were
+    /// active when it began.
     pub const SHADOW_POLICY: Self = Self(16);
 
     /// The kinds of sites and the mesh.
