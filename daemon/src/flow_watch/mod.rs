@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use self::log::{LineRecord, NamedFlowEvent, WatchLog};
 use self::naming::FlowNamer;
-pub(crate) use self::recorder::{FlowRecorder, RECORDING_FILE, SHADOW_FILE};
+pub(crate) use self::recorder::{FlowRecorder, RECORDING_FILE, RecordingReply, SHADOW_FILE};
+pub(crate) use self::saved_recording::HostRoster;
 use crate::discovery::names::{LookupEvent, NameState};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;

@@ -3,6 +3,8 @@
 //!
 //! Neither exists, and nothing here runs, unless somebody has asked for it.
 
+mod flow_selector;
+
 use std::cell::LazyCell;
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,13 +30,15 @@ use overlay_wire::policy::recorded::{
 };
 use overlay_wire::service::CheckProbe;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
+use self::flow_selector::FlowSelector;
 use super::FlowWatcher;
 use super::describe::{FlowDescriber, ServicesByAddress, to_port};
-use super::saved_recording::SavedRecording;
+use super::saved_recording::{HostRoster, SavedRecording};
 use crate::discovery::names::LookupEvent;
 use crate::discovery::services::ServiceState;
 use crate::health::problem_table::{ProblemSource, ProblemTable};
@@ -76,6 +80,16 @@ pub(crate) struct RecorderState {
     filters: Option<RecordingFilters>,
     /// The findings for the status page, and when they were listed. Every local user can ask for them.
     shown: Option<(Instant, Value)>,
+}
+
+/// A host's answer about its recording.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RecordingReply {
+    #[serde(flatten)]
+    pub(crate) recorded: RecordingData,
+    /// Beside a status, the hosts that took part and are no longer members.
+    #[serde(default, skip_serializing_if = "HostRoster::is_empty")]
+    pub(crate) departed: HostRoster,
 }
 
 /// The filters that are derived from one revision of the tables.
@@ -137,7 +151,9 @@ impl FlowRecorder {
             if is_running || was_running {
                 self.scan(&mut state, kind);
             }
-            state.recording_mut(kind).save(&self.directory, is_stopping || !is_running);
+            let recording = state.recording_mut(kind);
+            recording.note_members(&self.flow_watch.gossip_view.view.load().members);
+            recording.save(&self.directory, is_stopping || !is_running);
         }
 
         if !is_running.contains(&true) {
@@ -154,18 +170,21 @@ impl FlowRecorder {
             if !state.recording_mut(kind).is_running() {
                 continue;
             }
-            self.with_describer(&mut state, kind, |recording, describer| {
+            self.with_describer(&mut state, kind, |recording, selector| {
                 recording.coverage_mut().missed += lost;
                 for batch in batches {
                     recording.handle_flow_events(
                         batch,
-                        |tuple| describer.describe(tuple, FlowAge::New),
+                        |tuple| selector.describe(|describer| describer.describe(tuple, FlowAge::New)),
                         Instant::now(),
                     );
                 }
 
                 for lookup in lookups {
-                    let Some((description, tuple)) = describer.describe_lookup(lookup) else { continue };
+                    let Some((description, tuple)) = selector.find(|describer| describer.describe_lookup(lookup))
+                    else {
+                        continue;
+                    };
                     let outcome =
                         if lookup.refused_by.is_some() { RecordedOutcome::Refused } else { RecordedOutcome::Answered };
                     recording.record(&description, &tuple, (outcome, 1), unix_now());
@@ -175,7 +194,7 @@ impl FlowRecorder {
     }
 
     /// Does what an administrator asks. A part that is read has at most `max_bytes` of JSON. It blocks.
-    pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<RecordingData>, String> {
+    pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<RecordingReply>, String> {
         let (mut state, now) = (self.lock(), unix_now());
         let is_of_shadow = matches!(action, RecordingAction::ShadowStatus | RecordingAction::ShadowRead { .. });
         let kind = if is_of_shadow { RecordingKind::Findings } else { RecordingKind::AllFlows };
@@ -185,13 +204,16 @@ impl FlowRecorder {
             self.scan(&mut state, kind);
         }
 
+        let view = self.flow_watch.gossip_view.view.load_full();
         let recording_mut = state.recording_mut(kind);
+        recording_mut.note_members(&view.members);
         match action {
             RecordingAction::Start(seconds) => {
                 if !recording_mut.is_running() {
                     recording_mut.begin(now, None);
                 }
                 recording_mut.set_end(|coverage| now.saturating_add(seconds).min(coverage.since + MAX_SECONDS));
+                recording_mut.note_members(&view.members);
                 self.flow_watch.packet_path.is_recording.store(true, Relaxed);
             }
             RecordingAction::Stop => recording_mut.set_end(|coverage| coverage.until.min(now)),
@@ -201,14 +223,17 @@ impl FlowRecorder {
             }
             RecordingAction::Status | RecordingAction::ShadowStatus => {}
             RecordingAction::Read { ends, flows } | RecordingAction::ShadowRead { ends, flows } => {
-                return Ok(recording_mut.part(ends, flows, max_bytes));
+                let part = recording_mut.part(ends, flows, max_bytes);
+                return Ok(part.map(|recorded| RecordingReply { recorded, departed: HostRoster::default() }));
             }
         }
 
         self.changed.notify_one();
-        Ok(recording_mut
-            .coverage()
-            .map(|coverage| RecordingData { coverage: coverage.clone(), ..RecordingData::default() }))
+        let members = view.members.iter().map(|member| member.host).collect();
+        Ok(recording_mut.coverage().map(|coverage| RecordingReply {
+            recorded: RecordingData { coverage: coverage.clone(), ..RecordingData::default() },
+            departed: recording_mut.roster.as_ref().map(|roster| roster.departed(&members)).unwrap_or_default(),
+        }))
     }
 
     /// The state of both, for the status page. It blocks.
@@ -232,7 +257,11 @@ impl FlowRecorder {
         let mut lines = history::findings(&[HostRecording { host: String::new(), recorded }], &rules);
         lines.sort_by_key(|line| !line.fate.should_be_allowed());
 
-        let shown = lines.iter().take(MAX_SHOWN).map(|it| json!({ "from": it.from, "to": it.to, "traffic": it.traffic, "count": it.count.max(1), "why": it.why }));
+        let shown = lines.iter().take(MAX_SHOWN).map(|it| {
+            // A flow that another host counts has happened at least once. One that is only set up has not.
+            let count = if it.fate == RecordedOutcome::Needed { it.count } else { it.count.max(1) };
+            json!({ "from": it.from, "to": it.to, "traffic": it.traffic, "count": count, "why": it.why })
+        });
         let more = lines.len().saturating_sub(MAX_SHOWN);
         Some(json!({ "since": since, "rules": rules.rules.len(), "findings": Vec::from_iter(shown), "more": more }))
     }
@@ -263,9 +292,10 @@ impl FlowRecorder {
 
     fn scan(&self, state: &mut RecorderState, kind: RecordingKind) {
         let mut fault = None;
-        self.with_describer(state, kind, |recording, describer| {
-            let now = unix_now();
-            let describe = |tuple: &FlowTuple| describer.describe(tuple, FlowAge::Established);
+        self.with_describer(state, kind, |recording, selector| {
+            let (describer, now) = (&selector.describer, unix_now());
+            let describe =
+                |tuple: &FlowTuple| selector.describe(|describer| describer.describe(tuple, FlowAge::Established));
             recording.scan(&self.flow_watch.packet_path.conntrack, describe, Instant::now(), now);
             let mut record = |described, tuple: &FlowTuple, outcome| {
                 if let DescribeOutcome::Known(description) = described {
@@ -282,7 +312,8 @@ impl FlowRecorder {
                             .filter(|_| flow.has_reply)
                             .map(|tuple| (tuple, flow.to.ip())),
                     );
-                    if let Some((described, tuple)) = describer.describe_masked(&flow).filter(|_| flow.has_reply) {
+                    let masked = selector.find(|describer| describer.describe_masked(&flow));
+                    if let Some((described, tuple)) = masked.filter(|_| flow.has_reply) {
                         record(described, &tuple, RecordedOutcome::Answered);
                     }
                 };
@@ -292,12 +323,12 @@ impl FlowRecorder {
             }
             for (tuple, called) in direct {
                 record(
-                    describer.describe_call(&tuple, called, FlowAge::Established),
+                    selector.describe(|describer| describer.describe_call(&tuple, called, FlowAge::Established)),
                     &tuple,
                     RecordedOutcome::Answered,
                 );
             }
-            for (described, tuple) in self.configured_flows(describer) {
+            for (described, tuple) in self.configured_flows(selector) {
                 record(described, &tuple, RecordedOutcome::Needed);
             }
         });
@@ -305,7 +336,11 @@ impl FlowRecorder {
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
-    fn configured_flows(&self, describer: &FlowDescriber<'_>) -> Vec<(DescribeOutcome, FlowTuple)> {
+    fn configured_flows(&self, selector: &FlowSelector<'_>) -> Vec<(DescribeOutcome, FlowTuple)> {
+        let describer = &selector.describer;
+        let describe = |describer: &FlowDescriber<'_>, tuple: &FlowTuple| {
+            describer.describe_call(tuple, tuple.dst, FlowAge::Established)
+        };
         let (tables, containers) = (describer.tables, || describer.own_labels.known.keys().copied());
         let mut tuples = Vec::new();
         for target in self.service_state.registry.checks().iter().filter_map(|check| target_of(&check.spec.probe)) {
@@ -323,19 +358,21 @@ impl FlowRecorder {
             tuples.extend(sources.map(|own| to_port(*own, target.ip(), TCP, target.port())));
         }
 
-        for (address, device) in tables.policy.devices() {
+        // A device only may call its networks. A suggestion keeps that access, but a finding needs a call that was made.
+        for (address, device) in tables.policy.devices().iter().filter(|_| !selector.is_for_findings()) {
             let is_open = |own: &IpAddr| {
                 own.is_ipv4() == address.is_ipv4() && device.networks.iter().any(|it| it.lookup(*own).is_some())
             };
             tuples.extend(
                 containers()
                     .filter(|own| is_open(own) && !own_proxy.contains(own))
-                    .map(|own| to_port(*address, own, ANY_PROTOCOL, 0)),
+                    .map(|own| to_port(*address, own, ANY_PROTOCOL, 0))
+                    .filter(|tuple| !selector.is_refused(|describer| describe(describer, tuple))),
             );
         }
 
         // A certificate may be due only in two months.
-        let renewals = own_proxy.iter().filter(|_| describer.shadow.is_none()).filter_map(|own| {
+        let renewals = own_proxy.iter().filter(|_| !selector.is_for_findings()).filter_map(|own| {
             let ends = [describer.end(*own)?, RecordedEnd::at(RecordedEndKind::Anyone, Ipv4Addr::UNSPECIFIED.into())];
             let description =
                 FlowDescription { ends, defaults: [true, true, false], is_counted: true, refused_by: None };
@@ -343,7 +380,7 @@ impl FlowRecorder {
         });
         tuples
             .into_iter()
-            .map(|tuple| (describer.describe_call(&tuple, tuple.dst, FlowAge::Established), tuple))
+            .map(|tuple| (selector.describe(|describer| describe(describer, &tuple)), tuple))
             .chain(renewals)
             .collect()
     }
@@ -352,7 +389,7 @@ impl FlowRecorder {
         &self,
         state: &mut RecorderState,
         kind: RecordingKind,
-        work: impl FnOnce(&mut ActiveRecording, &FlowDescriber<'_>),
+        work: impl FnOnce(&mut ActiveRecording, &FlowSelector<'_>),
     ) {
         let RecorderState { recording, findings, filters, .. } = state;
         let Some(recording) = &mut if kind == RecordingKind::AllFlows { recording } else { findings }.recording else {
@@ -394,19 +431,21 @@ impl FlowRecorder {
         let (config, own_addresses) =
             (self.settings.config.load(), self.plumbing.host_boundary().borrow().addresses.clone());
         let own_labels = Arc::clone(&self.plumbing.labels().borrow());
-        let describer = FlowDescriber {
+        let resolvers = self.flow_watch.name_state.upstreams.servers();
+        let describer = |shadow| FlowDescriber {
             tables,
             baseline,
-            shadow: shadow.as_ref().filter(|_| kind == RecordingKind::Findings),
-            resolvers: &self.flow_watch.name_state.upstreams.servers(),
+            shadow,
+            resolvers: &resolvers,
             docker_containers: LazyCell::new(&docker_containers),
             naming: self.flow_watch.naming(),
             own_name: &config.node.name,
             own_addresses: &own_addresses,
-            own_labels,
+            own_labels: Arc::clone(&own_labels),
             instances: LazyCell::new(&instances),
         };
-        work(recording, &describer);
+        let shadow = shadow.as_ref().filter(|_| kind == RecordingKind::Findings);
+        work(recording, &FlowSelector { describer: describer(shadow), refusals: describer(Some(&tables.policy)) });
     }
 }
 

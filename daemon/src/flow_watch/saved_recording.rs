@@ -3,13 +3,17 @@
 //! New kinds of flow are saved within seconds. Otherwise only the file's time moves on, and after a crash that says since when nothing
 //! was recorded.
 
+mod roster;
+
 use std::io::{BufWriter, Write as _};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use overlay_dataplane::history::ActiveRecording;
+use overlay_routing::gossip::MemberView;
 use overlay_wire::policy::recorded::{RecordedFlow, RecordingCoverage, RecordingData};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::roster::HostRoster;
 use crate::process::clock::unix_now;
 use crate::storage::StateDir;
 
@@ -30,12 +34,16 @@ const PLAIN_FLOW_BYTES: usize = 140;
 struct RecordingFile<R> {
     version: u32,
     recorded: R,
+    #[serde(default)]
+    roster: Option<HostRoster>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SavedRecording {
     file: &'static str,
     pub(super) recording: Option<ActiveRecording>,
+    /// The other hosts that were members while it ran; `None` until the first look at them.
+    pub(super) roster: Option<HostRoster>,
     /// The coverage in the file, and when it was written.
     saved: Option<(RecordingCoverage, Instant)>,
     paused_until: Option<Instant>,
@@ -47,7 +55,11 @@ impl SavedRecording {
     pub(super) fn open(directory: &StateDir, file: &'static str) -> Self {
         let mut saved_recording = Self { file, ..Self::default() };
         match load(directory, file) {
-            Ok(recording) => saved_recording.recording = recording,
+            Ok(Some((recording, roster))) => {
+                saved_recording.recording = Some(recording);
+                saved_recording.roster = roster;
+            }
+            Ok(None) => {}
             Err(why) => saved_recording.file_fault = Some(format!("{file} cannot be read: {why}")),
         }
         saved_recording
@@ -67,6 +79,24 @@ impl SavedRecording {
             RecordingCoverage { since: unix_now(), until, is_detailed: true, shadow, ..RecordingCoverage::default() };
         let recording = Some(ActiveRecording::resume(RecordingData { coverage, ..RecordingData::default() }));
         *self = Self { file: self.file, recording, ..Self::default() };
+    }
+
+    /// Adds the present members to the roster. An ended recording takes them only if it was saved without one.
+    pub(super) fn note_members(&mut self, members: &[MemberView]) {
+        // Just after a start, no member may be known yet.
+        let lacks_roster = self.recording.is_some() && self.roster.is_none() && !members.is_empty();
+        if !self.is_running() && !lacks_roster {
+            return;
+        }
+
+        let mut has_changed = self.roster.is_none();
+        let roster = self.roster.get_or_insert_default();
+        for member in members {
+            has_changed |= roster.insert(member.host, &member.name);
+        }
+        if has_changed {
+            self.saved = None;
+        }
     }
 
     /// Moves the end of the recording.
@@ -107,7 +137,10 @@ impl SavedRecording {
 
         let outcome = directory.replace_with(self.file, |file| {
             let mut writer = BufWriter::new(file);
-            serde_json::to_writer(&mut writer, &RecordingFile { version: VERSION, recorded })?;
+            serde_json::to_writer(
+                &mut writer,
+                &RecordingFile { version: VERSION, recorded, roster: self.roster.clone() },
+            )?;
             writer.flush()
         });
         self.saved = outcome.is_ok().then(|| (recorded.coverage.clone(), start));
@@ -116,9 +149,12 @@ impl SavedRecording {
     }
 }
 
-fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box<dyn std::error::Error>> {
+type LoadedRecording = (ActiveRecording, Option<HostRoster>);
+
+fn load(directory: &StateDir, file: &str) -> Result<Option<LoadedRecording>, Box<dyn std::error::Error>> {
     let Some(bytes) = directory.read(file, MAX_FILE_BYTES)? else { return Ok(None) };
-    let RecordingFile { version, mut recorded } = serde_json::from_slice::<RecordingFile<RecordingData>>(&bytes)?;
+    let RecordingFile { version, mut recorded, roster } =
+        serde_json::from_slice::<RecordingFile<RecordingData>>(&bytes)?;
     if version != VERSION {
         return Err(format!("it has format {version}, and this release reads format {VERSION}").into());
     }
@@ -129,7 +165,7 @@ fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box
         let start = if gaps.len() < MAX_GAPS { gap.0 } else { gaps.pop().map_or(gap.0, |last| last.0) };
         gaps.push((start, gap.1));
     }
-    Ok(Some(ActiveRecording::resume(recorded)))
+    Ok(Some((ActiveRecording::resume(recorded), roster)))
 }
 
 /// The part after the ends and flows that a reader has. Flows follow only once it has all ends.
@@ -172,7 +208,7 @@ mod tests {
             let temporary = tempfile::tempdir().unwrap();
             let directory = StateDir::open(temporary.path()).unwrap();
             directory.replace("recording.json", &bytes).unwrap();
-            let recording = load(&directory, "recording.json").unwrap().unwrap();
+            let (recording, _) = load(&directory, "recording.json").unwrap().unwrap();
 
             let stored: Value = serde_json::from_slice(&bytes).unwrap();
             let loaded = serde_json::to_value(recording.recorded()).unwrap();

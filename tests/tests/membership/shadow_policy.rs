@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, wait_for};
-use overlay_tests::{Certified, Conversation, Echo, can_make_namespaces, is_published, lab_name};
+use overlay_tests::{Certified, Conversation, Echo, can_make_namespaces, http, is_published, lab_name};
 use overlay_wire::policy::recorded::{
     RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
 };
@@ -130,6 +130,140 @@ fn shadow_policy_refuses_nothing_outlasts_a_restart_and_is_completed_and_enforce
     assert_eq!(world.call_all(), still_refused);
     let file = lab.host("h2")?.path("/var/lib/overlay/shadow-findings.json");
     wait_for("the findings to go", MAX_WAIT, || (!file.exists()).then_some(()))?;
+    Ok(())
+}
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn shadow_policy_is_not_enforced_over_a_newer_refusal() -> Result<()> {
+    const ALLOW: &str = "allow tcp from any to any\ndefault deny\n";
+    const REJECT: &str = "reject tcp/7002 from role=h2c1 to any";
+    if !can_make_namespaces("outdated") {
+        return Ok(());
+    }
+    let world = World::start("outdated")?;
+    let (cluster, lab) = (&world.cluster, &world.cluster.lab);
+    let _logs = lab.logs_on_failure();
+    let refused = BTreeSet::from(["role=h2c1 tcp/7002".to_owned()]);
+
+    world.start_shadow(ALLOW)?;
+    assert_eq!(findings(cluster).status.code(), Some(0));
+    with_file(cluster, "apply", REJECT)?;
+    cluster.wait_in_force(&["h1", "h2"], 1)?;
+
+    let listing = lab.ctl("h1", &["policy", "shadow"])?;
+    assert!(listing.status.code() == Some(10) && stderr(&listing).contains(REJECT), "{listing:?}");
+    assert!(stderr(&lab.ctl("h1", &["policy", "suggest", "--missing"])?).contains(REJECT));
+    let enforced = lab.ctl("h1", &["policy", "shadow", "--enforce"])?;
+    assert!(!enforced.status.success() && stderr(&enforced).contains(REJECT), "{enforced:?}");
+    assert!(!with_file(cluster, "shadow", ALLOW)?.status.success(), "starting it again must not hide the change");
+    assert_eq!(world.call_all(), refused);
+
+    // A revision with the same rules is no change.
+    world.start_shadow(&format!("{REJECT}\n{ALLOW}"))?;
+    with_file(cluster, "apply", &format!("# Why\n{REJECT}"))?;
+    let enforced = lab.ctl("h1", &["policy", "shadow", "--enforce", "--confirm", "5m"])?;
+    assert!(is_published(&enforced), "{enforced:?}");
+    assert!(is_published(&lab.ctl("h1", &["policy", "confirm"])?));
+    cluster.wait_in_force(&["h1", "h2"], 4)?;
+    assert_eq!(world.call_all(), refused);
+    assert_eq!(findings(cluster).status.code(), Some(4));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn shadow_policy_equal_to_the_active_one_has_no_finding() -> Result<()> {
+    if !can_make_namespaces("equal") {
+        return Ok(());
+    }
+    let world = World::start("equal")?;
+    let (cluster, lab) = (&world.cluster, &world.cluster.lab);
+    let _logs = lab.logs_on_failure();
+
+    // A device that never connects, a health check, and a connection that the kernel still remembers.
+    lab.ctl_ok("h1", &["device", "add", "laptop", "--network", "default"])?;
+    let server = SocketAddr::new(cluster.address("h1c1")?, PORTS[0]);
+    let check = json!({ "TCP": server, "Interval": "1m" });
+    let instance = json!({ "Name": "db", "Address": server.ip(), "Port": server.port(), "Check": check });
+    assert_eq!(http::request(lab, "h1", "PUT", "/v1/agent/service/register", &instance.to_string())?.status, 200);
+    let _open = Conversation::open(lab.host("h1")?.view().namespace(), server, MAX_WAIT)?;
+
+    let rules = "reject any from any to role=h1c1\n";
+    world.start_shadow(rules)?;
+    let found = listed(&findings(cluster));
+    assert!(found.contains("h1 tcp/7001") && !found.contains("device:laptop any"), "{found:?}");
+    lab.ctl_ok("h1", &["policy", "shadow", "--stop"])?;
+
+    with_file(cluster, "apply", rules)?;
+    cluster.wait_in_force(&["h1", "h2"], 1)?;
+    world.start_shadow(rules)?;
+    assert_eq!(world.call_all().len(), 2);
+    let output = findings(cluster);
+    assert_eq!((listed(&output), output.status.code()), (BTreeSet::new(), Some(0)), "{output:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn shadow_policy_and_recording_keep_a_gap_for_a_host_that_has_left() -> Result<()> {
+    const GAP: &str = "No record of runner: a host of this name has left";
+    if !can_make_namespaces("departed") {
+        return Ok(());
+    }
+    let cluster = Certified::standby(&lab_name("departed"), Binaries::for_tests()?, 3)?;
+    let (lab, _logs) = (&cluster.lab, cluster.lab.logs_on_failure());
+    let says = |words: &str| {
+        let output = lab.ctl("h1", &words.split(' ').collect::<Vec<_>>()).unwrap();
+        (output.status.code(), stderr(&output))
+    };
+    cluster.init("h1")?;
+    cluster.join("h2", "h1")?;
+    wait_for("the recording", MAX_WAIT, || lab.ctl_ok("h1", &["policy", "record", "1h"]).ok())?;
+    assert!(with_file(&cluster, "shadow", "default deny")?.status.success());
+    wait_for("a complete list", MAX_WAIT, || findings(&cluster).status.success().then_some(()))?;
+
+    let token = cluster.invite("h1", &["--ephemeral", "10s"])?;
+    lab.ctl_ok("h3", &["join", &token, "--name", "runner"])?;
+    let has_runner = |words| says(words).1.contains("runner");
+    wait_for("the runner", MAX_WAIT, || has_runner("policy suggest").then_some(()))?;
+    says("policy shadow");
+    lab.kill_daemon("h3")?;
+    let is_removed = || cluster.peer("h1", "runner").is_none().then_some(());
+    wait_for("its removal", MAX_WAIT + Duration::from_secs(70), is_removed)?;
+
+    lab.ctl_ok("h1", &["policy", "record", "--stop"])?;
+    lab.stop_daemon("h2")?;
+    lab.stop_daemon("h1")?;
+    lab.start_daemon("h1")?;
+    wait_for("h1 to remember it alone", MAX_WAIT, || says("policy shadow").1.contains(GAP).then_some(()))?;
+
+    // Only the other host knows of the runner now, as if this one had been down meanwhile.
+    lab.stop_daemon("h1")?;
+    for file in ["recording.json", "shadow-findings.json"] {
+        std::fs::remove_file(lab.host("h1")?.path(&format!("/var/lib/overlay/{file}")))?;
+    }
+    lab.start_daemon("h1")?;
+    lab.start_daemon("h2")?;
+    wait_for("h2 to tell of it", MAX_WAIT, || says("policy shadow").1.contains(GAP).then_some(()))?;
+    std::fs::write(lab.host("h1")?.path(FILE), "default deny")?;
+    for (words, code) in [
+        ("policy shadow", 10),
+        (&*format!("policy try {FILE}"), 10),
+        ("policy suggest", 0),
+        ("policy suggest --missing", 0),
+        ("policy shadow --enforce", 0),
+    ] {
+        let (exit, warnings) = says(words);
+        assert!(exit == Some(code) && warnings.contains(GAP), "{words}: {exit:?} {warnings}");
+    }
+
+    lab.ctl_ok("h1", &["policy", "record", "1h"])?;
+    assert!(!has_runner("policy suggest"), "a new recording is complete");
     Ok(())
 }
 

@@ -18,7 +18,6 @@ use overlay_director::exposure::{ExposureReports, HostExposure};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::membership::{Certificate, MemberRights};
-use overlay_wire::policy::recorded::RecordingData;
 use overlay_wire::service::Health;
 use overlay_wire::{HostId, Prefix};
 use parking_lot::Mutex;
@@ -28,7 +27,7 @@ use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
-use crate::flow_watch::{FlowRecorder, FlowWatcher, PageRequest, WatchPage};
+use crate::flow_watch::{FlowRecorder, FlowWatcher, PageRequest, RecordingReply, WatchPage};
 use crate::membership::{AuthorityChunk, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
@@ -73,7 +72,7 @@ pub(crate) enum MemberQuery {
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
-    /// The answer is an optional [`RecordingData`], with as large a part of the recording as fits.
+    /// The answer is an optional [`RecordingReply`], with as large a part of the recording as fits.
     LargeRecording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,
@@ -307,7 +306,7 @@ impl MemberQueries {
         &self,
         action: RecordingAction,
         max_bytes: usize,
-    ) -> Result<Option<RecordingData>, String> {
+    ) -> Result<Option<RecordingReply>, String> {
         self.with_recorder(action, move |recorder| recorder.handle(action, max_bytes)).await?
     }
 

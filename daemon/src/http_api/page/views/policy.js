@@ -87,7 +87,7 @@ function drawFindings({ since, rules, findings, more }, route) {
       ['To', ({ to }) => to, 'wide'],
       ['Traffic', ({ traffic }) => traffic],
       ['Would be refused by', ({ why }) => make('code', null, why), 'wide'],
-      ['Count', (finding) => count(finding.count), 'number'],
+      ['Count', (finding) => (finding.count ? count(finding.count) : 'set up'), 'number'],
     ], { empty: findings.length ? undefined : 'It would have refused nothing on this host so far.' }),
     more > 0 && hint(`${count(more)} more are not shown.`),
     hint(SHADOW_STEPS));
