@@ -424,6 +424,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             owner: None,
             network: Some("shop".into()),
             labels: [("role".into(), "web".into()), ("tier".into(), "1".into())].into(),
+            weak_labels: None,
             names: Vec::new(),
         }]),
         Request::Nat(NatRequest::Unpublish(_)) => Response::Done {

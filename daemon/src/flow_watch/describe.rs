@@ -14,6 +14,7 @@ use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, Ow
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
+use overlay_wire::gossip::WeakLabels;
 use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind};
 
@@ -145,7 +146,9 @@ impl FlowDescriber<'_> {
         };
 
         if labels == LabelUse::Ignore {
-            (from.labels, to.labels) = Default::default();
+            for end in [&mut from, &mut to] {
+                end.weak_labels.extend(&std::mem::take(&mut end.labels));
+            }
         }
         let [open, members, deny] = &mut defaults;
         if *deny && matches!(from.role, RecordedEndKind::Machine | RecordedEndKind::Server) {
@@ -198,7 +201,8 @@ impl FlowDescriber<'_> {
                 OwnerLocation::Local => self.own_labels.known.get(&address).cloned(),
                 OwnerLocation::Peer(_) => self.naming.identities.labels(address),
             };
-            (end.role, end.labels) = (RecordedEndKind::Container, labels?.as_ref().clone());
+            end.role = RecordedEndKind::Container;
+            (end.labels, end.weak_labels) = WeakLabels::split(&*labels?);
             (end.name, end.network) =
                 (zone.container_at(address).unwrap_or_default().to_owned(), zone.network_of(address).to_owned());
         } else if tables.is_public(address) {

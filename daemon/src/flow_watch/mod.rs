@@ -8,14 +8,19 @@ mod naming;
 mod recorder;
 mod saved_recording;
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge};
 use overlay_dataplane::policy::{DecidedBy, DefaultReason, FlowDecision, FlowEventBatch, PacketEvent};
 use overlay_dataplane::{FlowTuple, PacketTables, trace};
+use overlay_dataplane::{OwnerLocation, Party, PartyKind, StepOutcome, explain};
+use overlay_director::advice::yields_to_rule;
 use overlay_plumbing::ports::table::NAMES_PORT;
+use overlay_plumbing::tables::host_policy::{RefusedCall, refused_calls};
 use overlay_wire::packet::protocol::{ICMPV6, UDP};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -31,6 +36,9 @@ use crate::state::packet_path::PacketPath;
 
 /// A name that was unknown is looked up again for this long. Later the address may be another container's.
 const LATE_NAME_MS: u64 = 30_000;
+
+/// The kernel counts a refusal's age in ticks. Younger ones wait for the next look, so that none is read twice.
+const KERNEL_TICK_MS: u64 = 20;
 
 /// A watcher's query to one host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,13 +64,23 @@ pub(crate) struct FlowWatcher {
     gossip_view: Arc<GossipView>,
     name_state: Arc<NameState>,
     packet_path: Arc<PacketPath>,
+    /// The configured name of our nft tables.
+    nft_table: String,
+    /// The time up to which the kernel's refusals are in the log.
+    kernel_read_ms: AtomicU64,
     /// Only blocking threads lock it.
     log: Mutex<WatchLog>,
 }
 
 impl FlowWatcher {
-    pub(crate) fn new(gossip_view: Arc<GossipView>, name_state: Arc<NameState>, packet_path: Arc<PacketPath>) -> Self {
-        Self { gossip_view, name_state, packet_path, log: Mutex::new(WatchLog::new(unix_ms())) }
+    pub(crate) fn new(
+        gossip_view: Arc<GossipView>,
+        name_state: Arc<NameState>,
+        packet_path: Arc<PacketPath>,
+        nft_table: String,
+    ) -> Self {
+        let log = Mutex::new(WatchLog::new(unix_ms()));
+        Self { gossip_view, name_state, packet_path, nft_table, kernel_read_ms: AtomicU64::new(0), log }
     }
 
     fn naming(&self) -> FlowNamer<'_> {
@@ -89,10 +107,11 @@ impl FlowWatcher {
             let is_inner = |by| matches!(by, DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Mesh));
             for flow in batch.sightings.iter().filter(|it| !is_inner(it.fate.decision.by)) {
                 let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
-                log.insert(
-                    seen(&flow.tuple, verdict, describe_rules(tables, batch.gates.as_deref(), flow), flow.count),
-                    now_ms,
-                );
+                let mut why = describe_rules(tables, batch.gates.as_deref(), flow);
+                if verdict == FlowVerdict::Denied {
+                    why += &self.advice(tables, &flow.tuple, flow.fate.decision.by);
+                }
+                log.insert(seen(&flow.tuple, verdict, why, flow.count), now_ms);
             }
             // Every new link announces itself to such groups.
             let is_announcement = |tuple: &FlowTuple| tuple.protocol == ICMPV6 && tuple.dst.is_multicast();
@@ -100,6 +119,49 @@ impl FlowWatcher {
                 log.insert(seen(&drop.tuple, FlowVerdict::Dropped, drop.fate.name().to_owned(), drop.count), now_ms);
             }
         }
+    }
+
+    /// The end of a line about a refusal by the default: the rule that allows the flow.
+    fn advice(&self, tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> String {
+        match by {
+            DecidedBy::Default(reason) if yields_to_rule(reason) => {
+                format!("; permitted by `{}`", self.gossip_view.view.load().allowing_rule(tables, tuple))
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// Remembers the calls that the default has refused in the kernel since the last look.
+    fn record_kernel_refusals(&self) -> io::Result<()> {
+        let (calls, now_ms) = (refused_calls(&self.nft_table)?, unix_ms());
+        let until_ms = now_ms - KERNEL_TICK_MS;
+        let since_ms = self.kernel_read_ms.swap(until_ms, Ordering::Relaxed);
+
+        let (naming, snapshot) = (self.naming(), self.packet_path.shared.snapshot.load());
+        let tables = &snapshot.tables;
+        let is_own =
+            |address| tables.party(address) == Party { kind: PartyKind::Host, location: Some(OwnerLocation::Local) };
+        for RefusedCall { from, to, protocol, age } in calls {
+            let at_ms = now_ms.saturating_sub(age.as_millis() as u64);
+            if at_ms <= since_ms || at_ms > until_ms {
+                continue;
+            }
+            // A container sees a call to 127.0.0.1 come from the host's overlay address.
+            let src = tables.host_address(from).filter(|_| from.is_loopback()).unwrap_or(from);
+            let tuple = FlowTuple { src, dst: to.ip(), protocol, src_port: 0, dst_port: to.port() };
+
+            let step = explain(tables, &tuple, is_own).pop().filter(|step| step.outcome != StepOutcome::Pass);
+            let why = match step.and_then(|step| step.decided_by) {
+                Some(by) => trace::describe_policy(tables, &tuple, by) + &self.advice(tables, &tuple, by),
+                None => "the default of an earlier policy".to_owned(),
+            };
+            let names = [naming.name(src), naming.name(tuple.dst)];
+            let projects = [src, tuple.dst].map(|address| naming.project(address));
+            let event =
+                NamedFlowEvent { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, projects, service: None };
+            self.log.lock().insert(event, at_ms);
+        }
+        Ok(())
     }
 
     /// Remembers the queries that the policy has refused, as flows to this host's DNS server.
@@ -120,9 +182,11 @@ impl FlowWatcher {
 
     /// The lines after a cursor, as far as their JSON fits into `max_bytes`. It blocks.
     pub(crate) fn page(&self, request: &PageRequest, max_bytes: usize) -> WatchPage {
+        let unread = self.record_kernel_refusals().err();
         let (naming, now_ms, log) = (self.naming(), unix_ms(), self.log.lock());
         let cursor = request.cursor.map_or_else(|| log.cursor_at(now_ms, request.back_ms), |it| log.resume(it));
-        let mut gaps = Vec::new();
+        let mut gaps =
+            Vec::from_iter(unread.map(|error| format!("the refusals of the kernel cannot be read: {error}")));
         if let Some(until) = log.missed_after(cursor) {
             gaps.push(format!("some flows up to {} came too fast to be recorded", Timestamp::from_unix_ms(until)));
         }

@@ -196,7 +196,7 @@ impl RequestDispatcher {
                 let mut response = self.policy_requests.policy_test(&test, at_own_port).await;
                 if let Response::Verdict(result) = &mut response {
                     result.steps.splice(..0, instance.map(|at| format!("service: the address leads to {at}")));
-                    self.tracer.ask_called_host(&test, result).await;
+                    self.tracer.complete_verdict(&test, result).await;
                 }
                 Ok(response)
             }

@@ -15,7 +15,6 @@ mod pod_policy;
 mod policy_test;
 mod receiver;
 mod resolve;
-mod selectors;
 mod sender;
 mod service;
 mod spokes;
@@ -639,6 +638,13 @@ impl PacketTracer {
                 Ok(Ok(Some(answer))) => {
                     let mut path = answer::parse(&name, answer);
                     let snapshot = self.packet_path.shared.snapshot.load();
+                    let is_by_rules =
+                        |step: &&mut TraceStep| step.step == "policy" && step.outcome == TraceOutcome::Denied;
+                    if let Some(last) = path.last_mut().filter(is_by_rules).filter(|_| !snapshot.tables.is_node) {
+                        let rule =
+                            self.gossip_view.view.load().allowing_rule(&snapshot.tables, &mesh::tuple_of(packet));
+                        last.permit = Some(format!("the rule `{rule}` on {name}, in front of any that refuses it"));
+                    }
                     if let Some((last, pod_policy)) = path.last_mut().zip(snapshot.tables.policy.pod_policy()) {
                         pod_policy::advise_on_remote(last, pod_policy, packet);
                     }

@@ -156,7 +156,9 @@ impl RequestDispatcher {
         let containers = handler! { ContainerLookup: name_state, plumbing, settings };
         let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
-        let flow_watch = Arc::new(FlowWatcher::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
+        let nft_table = settings.config.load().plumbing.nft_table.clone();
+        let flow_watch =
+            Arc::new(FlowWatcher::new(gossip_view.clone(), name_state.clone(), packet_path.clone(), nft_table));
         let recorder = handler! { FlowRecorder:
             definitions, flow_watch, plumbing, problem_table, service_state, settings, sites;
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()

@@ -193,7 +193,11 @@ pub fn describe_policy(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) 
         |index: u32| tables.policy.rules().get(index as usize).is_some_and(|it| it.action == FilterAction::Allow);
     let may_be_refusal = !matches!(by, DecidedBy::Rule(index) if is_allowing(index));
     let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| describe_expiry(tables, tuple));
-    describe_decider(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
+    let weak_label = (may_be_refusal && tables.policy.speaks_of_labels()).then(|| {
+        let classes = tables.classify(tuple);
+        tables.policy.describe_weak_label(tuple, classes.ends, classes.labels)
+    });
+    describe_decider(tables, tuple, by) + &expiry.flatten().or(weak_label.flatten()).unwrap_or_default()
 }
 
 /// Says that a flow is refused only because the DNS answer for its destination has expired.

@@ -6,4 +6,4 @@ mod client;
 mod message;
 
 pub use client::{DumpRetries, NetlinkClient};
-pub use message::{NetlinkMessage, NetlinkRequest, attribute, messages, number, put, text};
+pub use message::{NetlinkMessage, NetlinkRequest, attribute, each_attribute, messages, number, put, text};

@@ -95,16 +95,19 @@ pub fn put(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// The value of the first attribute of a kind.
-pub fn attribute(mut attributes: &[u8], requested: u16) -> Option<&[u8]> {
-    loop {
+pub fn attribute(attributes: &[u8], requested: u16) -> Option<&[u8]> {
+    each_attribute(attributes).find(|(kind, _)| *kind == requested).map(|(_, value)| value)
+}
+
+/// The kind and value of each attribute, up to the first that is cut short.
+pub fn each_attribute(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
         let &[length_0, length_1, kind_0, kind_1] = attributes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([length_0, length_1]));
         let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([kind_0, kind_1]) & ATTRIBUTE_KIND == requested {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+        attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([kind_0, kind_1]) & ATTRIBUTE_KIND, value))
+    })
 }
 
 /// The 32-bit number that the bytes begin with.

@@ -24,6 +24,7 @@ mod offloads;
 mod policy;
 mod ports;
 mod resources;
+mod rule_faults;
 mod selftest;
 mod streams;
 mod trace;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DefaultPolicy;
 use crate::Prefix;
+use crate::gossip::WeakLabels;
 
 type LabelMap = BTreeMap<String, String>;
 
@@ -53,9 +54,12 @@ pub struct RecordedEnd {
     /// A container's network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
-    /// Its labels, unless the flow crossed a link on which they do not count.
+    /// Its labels that can allow a flow.
     #[serde(default, skip_serializing_if = "LabelMap::is_empty")]
     pub labels: LabelMap,
+    /// Those that can only refuse one. Over GRE or IPIP, all its labels are here.
+    #[serde(default, skip_serializing_if = "WeakLabels::is_empty")]
+    pub weak_labels: WeakLabels,
     /// The services that have an instance at the address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
@@ -120,6 +124,7 @@ impl RecordedEnd {
             host,
             network,
             labels,
+            weak_labels: WeakLabels::default(),
             services,
             domains,
             aliases,

@@ -66,13 +66,15 @@ fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
 }
 
 fn parse(text: &str) -> Result<PolicyFile, ApiError> {
-    text.parse().map_err(|error: PolicyFileError| {
+    let file: PolicyFile = text.parse().map_err(|error: PolicyFileError| {
         let next = match error {
             PolicyFileError::Line(_) => "correct the line named",
             PolicyFileError::Empty => "write rules or a `default` line; revision 0 ends the cluster's policy",
         };
         ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
-    })
+    })?;
+    overlay_control::check_rules(&file.policy.rules)?;
+    Ok(file)
 }
 
 /// The warning for a file without a `default` line, if the previous default was stricter.

@@ -15,6 +15,7 @@ use super::sender::SenderKind;
 use crate::requests::policy::OwnPortOutcome;
 
 pub(super) const BY_OWN_FIREWALL: &str = "to a host's own address, where its firewall decides";
+pub(super) const DROPPED_AT_BORDER: &str = "this host drops packets from outside that are addressed to the overlay";
 const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
 
 impl PacketTracer {
@@ -56,7 +57,7 @@ impl PacketTracer {
         };
 
         if sender == SenderKind::Outside && is_inward && !self.may_enter(packet.src).await {
-            let text = "this host drops packets from outside that are addressed to the overlay".to_owned();
+            let text = DROPPED_AT_BORDER.to_owned();
             let mut advice = "a published port or a public address, called at that address".to_owned();
             if let Some(claim) = self.gossip_view.view.load().rib.why_ip(packet.src).refused.first() {
                 advice += &format!(
@@ -140,7 +141,7 @@ impl PacketTracer {
     }
 
     /// Whether the configuration may let a machine outside call overlay addresses.
-    async fn may_enter(&self, source: IpAddr) -> bool {
+    pub(super) async fn may_enter(&self, source: IpAddr) -> bool {
         let border = self.plumbing.read(|plumber| plumber.config().border.clone()).await;
         border.is_ok_and(|border| {
             !border.trusted_interfaces.is_empty() || border.trusted_sources.iter().any(|range| range.contains(source))

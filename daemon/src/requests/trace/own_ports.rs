@@ -6,11 +6,11 @@ use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{DecidedBy, FilterDecision, FlowTuple};
+use overlay_director::advice::allowing_line;
 use overlay_plumbing::ports::table::NAMES_PORT;
 
 use super::PacketTracer;
 use super::kernel::BY_OWN_FIREWALL;
-use super::permit::allowing_line;
 use super::sender::SenderKind;
 use crate::health::doctor::outgoing_interfaces;
 use crate::requests::policy::OwnPortOutcome;
@@ -100,8 +100,9 @@ impl PacketTracer {
         let step = self.own_step("policy", TraceOutcome::Denied, describe_policy(tables, called, refusal.by));
 
         // The kernel knows only the labels of this host's containers.
+        let view = self.gossip_view.view.load();
         let selector = |end: IpAddr| {
-            if tables.is_own_container(end) { self.selector(tables, end, end) } else { end.to_string() }
+            if tables.is_own_container(end) { view.selector(tables, end, end) } else { end.to_string() }
         };
         let line = allowing_line(called.protocol, target.port(), &selector(called.src), &selector(target.ip()));
         let permit = match refusal.by {

@@ -4,16 +4,9 @@ use overlay_dataplane::{
     DecidedBy, DefaultReason, DropReason, FlowEnd, OwnerLocation, PacketStage, PacketTables, StepOutcome,
 };
 use overlay_wire::gossip;
-use overlay_wire::policy::RuleProtocol;
 
+use super::mesh::tuple_of;
 use super::{PacketTracer, PathPart, pod_policy};
-
-/// The rule that allows a flow between two selectors.
-pub(super) fn allowing_line(protocol: u8, port: u16, from: &str, to: &str) -> String {
-    let kind = RuleProtocol::Number(protocol);
-    let service = if kind.has_ports() { format!("{kind}/{port}") } else { kind.to_string() };
-    format!("allow {service} from {from} to {to}")
-}
 
 impl PacketTracer {
     /// The change that would permit the packet.
@@ -30,11 +23,10 @@ impl PacketTracer {
         if let Some(advice) = self.spoke_advice(tables, packet, reason, by) {
             return Some(advice);
         }
-        let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
+        let gossip::TracedPacket { src, dst, .. } = *packet;
         Some(match (stage, reason) {
             (PacketStage::Policy, _) => {
-                let (from, to) = (self.selector(tables, src, dst), self.selector(tables, dst, src));
-                let rule = allowing_line(protocol, dst_port, &from, &to);
+                let rule = self.gossip_view.view.load().allowing_rule(tables, &tuple_of(packet));
                 match by {
                     Some(DecidedBy::Labels { of, .. }) => {
                         let address = if of == FlowEnd::Source { src } else { dst };

@@ -9,7 +9,9 @@ use overlay_wire::gossip::TracedPacket;
 use overlay_wire::policy::FilterAction;
 
 use super::PacketTracer;
+use super::kernel::DROPPED_AT_BORDER;
 use super::mesh::tuple_of;
+use super::sender::SenderKind;
 use crate::requests::policy::OwnPortOutcome;
 
 fn packet_of(test: &PolicyTest) -> TracedPacket {
@@ -40,12 +42,32 @@ impl PacketTracer {
         Some(OwnPortOutcome::Redirected(FlowTuple { src, dst: target.ip(), dst_port: target.port(), ..*called }))
     }
 
-    /// Completes the verdict on a call to another host, which alone knows its published, registered and closed ports.
-    pub(crate) async fn ask_called_host(&self, test: &PolicyTest, result: &mut PolicyTestResult) {
+    /// Corrects a verdict of this host's filter, where something before or behind it refuses the call.
+    pub(crate) async fn complete_verdict(&self, test: &PolicyTest, result: &mut PolicyTestResult) {
+        let tables = &self.packet_path.shared.snapshot.load_full().tables;
+        // That is how the filter sees a call to a published port.
+        let is_target =
+            tables.policy.published_ports(test.to).any(|port| port == (test.protocol, test.port.unwrap_or(0)));
+        let is_inward = self.sender(test.from) == SenderKind::Outside && tables.in_pool(test.to) && !is_target;
+        if result.verdict == PolicyTestVerdict::Allow
+            && is_inward
+            && !tables.is_node
+            && !self.may_enter(test.from).await
+        {
+            (result.verdict, result.rule) = (PolicyTestVerdict::Deny, None);
+            DROPPED_AT_BORDER.clone_into(&mut result.reason);
+            result.steps.push(format!("guard: {DROPPED_AT_BORDER}"));
+            result.checks.clear();
+        }
+        self.ask_called_host(test, result).await;
+    }
+
+    /// Completes the verdict on a call to another host, which alone knows its open ports, and its addresses in its networks.
+    async fn ask_called_host(&self, test: &PolicyTest, result: &mut PolicyTestResult) {
         let packet = packet_of(test);
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let is_call = result.verdict == PolicyTestVerdict::Allow
-            && snapshot.tables.party(test.to).kind == PartyKind::Host
+            && matches!(snapshot.tables.party(test.to).kind, PartyKind::Host | PartyKind::Network)
             && self.owner(test.from) == Some(PrefixOwner::Local);
         let Some(PrefixOwner::Member(host)) = self.target_owner(&packet).filter(|_| is_call) else { return };
 

@@ -127,7 +127,7 @@ impl HostPolicy {
             if !from_host && !to_host && rule.options.http.is_none() {
                 continue;
             }
-            let (from, to) = (ends.resolve(&rule.from), ends.resolve(&rule.to));
+            let (from, to) = ends.resolve_ends(rule);
             if rule.options.http.is_some() {
                 let possible = if is_label(&rule.to) { &awaited[..] } else { &[] };
                 let sources = match &from {
@@ -200,7 +200,7 @@ impl HostPolicy {
         let rules = (0u32..).zip(&set.rules).filter(|(_, rule)| !announced.is_empty() && !is_suspended(rule, hosts));
         for (number, rule) in rules {
             let is_about_requests = rule.options.http.is_some() && !rule.options.audit;
-            let (Some(from), Some(to)) = (ends.resolve(&rule.from), ends.resolve(&rule.to)) else { continue };
+            let (Some(from), Some(to)) = ends.resolve_ends(rule) else { continue };
             if containers.iter().any(|own| to.contains(own.host_address()))
                 && (is_about_requests || !rule.leaves_connections())
             {

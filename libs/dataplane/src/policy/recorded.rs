@@ -206,7 +206,7 @@ impl RecordedFilter {
 
     /// The rules that match an end by its labels and names.
     fn named_rules(&self, end: &RecordedEnd, network: &str, side: FlowEnd) -> Vec<u32> {
-        let mut labels: LabelSet = end.labels.clone();
+        let mut labels: LabelSet = end.weak_labels.joined_with(end.labels.clone());
         let device = (end.role == RecordedEndKind::Device).then_some((DEVICE, end.name.as_str()));
         let services = end.services.iter().map(|name| (SERVICE, name.as_str()));
         for (kind, name) in [(HOST, end.host.as_str()), (NETWORK, network)].into_iter().chain(device).chain(services) {

@@ -17,6 +17,7 @@
 
 mod networks;
 mod pod_policy;
+mod refusals;
 mod senders;
 mod translated;
 
@@ -29,6 +30,7 @@ use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, PortRange, RuleProtocol};
 use overlay_wire::{Prefix, metadata};
 
+pub use self::refusals::{RefusedCall, refused_calls};
 pub(crate) use self::senders::PublishedPortCallers;
 use super::{guard, guarded};
 use crate::desired::may_be_host;
@@ -105,7 +107,11 @@ struct FlowFields {
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
 pub fn table(config: &PlumbingConfig) -> String {
-    format!("{}-host", config.nft_table)
+    table_after(&config.nft_table)
+}
+
+fn table_after(name: &str) -> String {
+    format!("{name}-host")
 }
 
 /// Whether earlier rules about requests have led connections of the host through the daemon.
@@ -156,6 +162,7 @@ pub(crate) fn script_after(
     line(&mut text, 1, format_args!("{}", query_port_set()));
     // A chain must be defined before any that jumps to it.
     refusal(&mut text, &forbidden_addresses(config, policy));
+    refusals::write(&mut text);
     let mut stamp = DefaultHasher::new();
     // Flows that pass a pod's ingress policy are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
@@ -348,7 +355,9 @@ fn policy_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy, ho
         line(text, 2, format_args!("meta nfproto {family} meta l4proto {number} counter {verdict} {comment}"));
     }
     // The default treats all other protocols alike, so TCP stands for them.
-    let verdict = verdict(policy.default_action(host_direction, 6), chain);
+    let by_default = policy.default_action(host_direction, 6);
+    refusals::note(text, by_default);
+    let verdict = verdict(by_default, chain);
     line(text, 2, format_args!("counter {verdict} comment \"default\""));
     line(text, 1, format_args!("}}"));
 }

@@ -94,7 +94,7 @@ impl Client {
 ///
 /// Silence proves nothing on a busy machine. So the calls that must fail go first, and count as refused once all the others, which are
 /// sent after them, have been answered twice.
-pub fn disagreements(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>> {
+pub(super) fn disagreements(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>> {
     let mut servers = Servers::start(world, calls)?;
     let numbers = |passes| calls.iter().enumerate().filter(move |(_, call)| call.1 == passes).map(|(number, _)| number);
     let start = |servers: &mut Servers, numbers: &[usize]| {
@@ -112,7 +112,7 @@ pub fn disagreements(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String
     let mut unanswered = BTreeSet::new();
     for _ in 0..2 {
         let mut waiting: BTreeSet<usize> = numbers(true).filter(|number| !unanswered.contains(number)).collect();
-        let deadline = Instant::now() + MAX_WAIT;
+        let deadline = Instant::now() + MAX_WAIT / 15;
         let mut clients = Vec::new();
         while !waiting.is_empty() && Instant::now() < deadline {
             clients.extend(start(&mut servers, &Vec::from_iter(waiting.iter().copied()))?);

@@ -31,6 +31,7 @@ fn check(world: &World, policies: impl IntoIterator<Item = Policy>, step: usize)
     let _logs = world.lab().logs_on_failure();
     let all = oracle::calls(world.families());
 
+    let mut report = String::new();
     for (round, policy) in policies.into_iter().enumerate() {
         world.apply(&policy)?;
         let expected: Vec<(Call, bool)> =
@@ -44,15 +45,11 @@ fn check(world: &World, policies: impl IntoIterator<Item = Policy>, step: usize)
         }
         faults.extend(tools::of_exposure(world, &expected)?);
 
-        let text = world.text(&policy);
-        ensure!(
-            faults.is_empty(),
-            "{} disagreements on {} calls under\n{text}\n{}",
-            faults.len(),
-            expected.len(),
-            faults.join("\n")
-        );
+        if !faults.is_empty() {
+            report += &format!("\n{} calls under\n{}{}\n", expected.len(), world.text(&policy), faults.join("\n"));
+        }
     }
+    ensure!(report.is_empty(), "disagreements with the oracle:{report}");
     Ok(())
 }
 

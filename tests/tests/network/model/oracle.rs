@@ -4,20 +4,20 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 /// A port that every machine listens on, and that is published nowhere.
-pub const OWN_PORT: u16 = 22;
+pub(super) const OWN_PORT: u16 = 22;
 /// The port that each host publishes, and the port of its container to which that leads.
-pub const PUBLISHED_PORT: u16 = 8080;
-pub const TARGET_PORT: u16 = 80;
+pub(super) const PUBLISHED_PORT: u16 = 8080;
+pub(super) const TARGET_PORT: u16 = 80;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Host {
+pub(super) enum Host {
     H1,
     H2,
 }
 
 /// A machine. The network, the device and the foreign peer are at `H1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Machine {
+pub(super) enum Machine {
     Container(Host, &'static str),
     Host(Host),
     Network,
@@ -26,16 +26,16 @@ pub enum Machine {
     Outsider,
 }
 
-pub const WEB: Machine = Machine::Container(Host::H1, "web");
-pub const DB: Machine = Machine::Container(Host::H1, "db");
-pub const GUEST: Machine = Machine::Container(Host::H2, "guest");
-pub const CACHE: Machine = Machine::Container(Host::H2, "cache");
-pub const CONTAINERS: [Machine; 4] = [WEB, DB, GUEST, CACHE];
+pub(super) const WEB: Machine = Machine::Container(Host::H1, "web");
+pub(super) const DB: Machine = Machine::Container(Host::H1, "db");
+pub(super) const GUEST: Machine = Machine::Container(Host::H2, "guest");
+pub(super) const CACHE: Machine = Machine::Container(Host::H2, "cache");
+pub(super) const CONTAINERS: [Machine; 4] = [WEB, DB, GUEST, CACHE];
 const HOSTS: [Host; 2] = [Host::H1, Host::H2];
 const OTHERS: [Machine; 4] = [Machine::Network, Machine::Device, Machine::ForeignPeer, Machine::Outsider];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Address {
+pub(super) enum Address {
     /// A machine's address; for a host, that in the overlay.
     Of(Machine),
     Underlay(Host),
@@ -48,28 +48,28 @@ pub enum Address {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
+pub(super) enum Protocol {
     Tcp,
     Udp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub(super) enum Family {
     V4,
     V6,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Call {
-    pub from: Machine,
-    pub to: Address,
-    pub port: u16,
-    pub protocol: Protocol,
-    pub family: Family,
+pub(super) struct Call {
+    pub(super) from: Machine,
+    pub(super) to: Address,
+    pub(super) port: u16,
+    pub(super) protocol: Protocol,
+    pub(super) family: Family,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Selector {
+pub(super) enum Selector {
     Any,
     Role(&'static str),
     Host(Host),
@@ -81,22 +81,22 @@ pub enum Selector {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rule {
-    pub action: &'static str,
-    pub traffic: Option<(Protocol, u16)>,
-    pub from: Selector,
-    pub to: Selector,
+pub(super) struct Rule {
+    pub(super) action: &'static str,
+    pub(super) traffic: Option<(Protocol, u16)>,
+    pub(super) from: Selector,
+    pub(super) to: Selector,
 }
 
 #[derive(Debug, Clone)]
-pub struct Policy {
-    pub rules: Vec<Rule>,
-    pub default: &'static str,
+pub(super) struct Policy {
+    pub(super) rules: Vec<Rule>,
+    pub(super) default: &'static str,
 }
 
 impl Machine {
     /// The host that it is, or is on or behind.
-    pub fn host(self) -> Option<Host> {
+    pub(super) fn host(self) -> Option<Host> {
         match self {
             Self::Container(host, _) | Self::Host(host) => Some(host),
             Self::Network | Self::Device | Self::ForeignPeer => Some(Host::H1),
@@ -111,7 +111,7 @@ impl Machine {
 
 impl Address {
     /// The machine that has it.
-    pub fn machine(self) -> Machine {
+    pub(super) fn machine(self) -> Machine {
         match self {
             Self::Of(machine) => machine,
             Self::Underlay(host) | Self::StandIn(host) => Machine::Host(host),
@@ -126,12 +126,12 @@ impl Address {
 }
 
 /// The container to which a host's published port leads.
-pub fn target_of(host: Host) -> Machine {
+pub(super) fn target_of(host: Host) -> Machine {
     if host == Host::H1 { DB } else { CACHE }
 }
 
 /// Every sender with every address and port of every other machine.
-pub fn calls(families: &[Family]) -> Vec<Call> {
+pub(super) fn calls(families: &[Family]) -> Vec<Call> {
     let of_hosts = HOSTS.into_iter().flat_map(|host| [Address::Of(Machine::Host(host)), Address::Underlay(host)]);
     let of_hosts = of_hosts.chain([Address::InNetwork]).flat_map(|to| [(to, OWN_PORT), (to, PUBLISHED_PORT)]);
     let of_others = [DB, CACHE].into_iter().chain(OTHERS).map(Address::Of).chain([Address::Service]);
@@ -150,7 +150,7 @@ pub fn calls(families: &[Family]) -> Vec<Call> {
 
 impl Call {
     /// The address that it comes from. A host uses the one that is nearest to its destination.
-    pub fn source(&self) -> Address {
+    pub(super) fn source(&self) -> Address {
         match self.from {
             Machine::Host(_) if self.to.machine() == self.from => self.to,
             Machine::Host(Host::H1) if self.to == Address::Of(Machine::Network) => Address::InNetwork,
@@ -172,12 +172,12 @@ struct Flow {
 }
 
 impl Policy {
-    pub fn defaults() -> [Self; 3] {
+    pub(super) fn defaults() -> [Self; 3] {
         ["members", "open", "deny"].map(|default| Self { rules: Vec::new(), default })
     }
 
     /// A refusal that a guest got round at the host's address, beside an opening for everybody else.
-    pub fn of_known_faults() -> Self {
+    pub(super) fn of_known_faults() -> Self {
         let rule = |action, traffic, from, to| Rule { action, traffic, from, to };
         let rules = vec![
             rule("deny", None, Selector::Role("guest"), Selector::Role("db")),
@@ -188,7 +188,7 @@ impl Policy {
         Self { rules, default: "members" }
     }
 
-    pub fn seeded(seed: u64) -> Self {
+    pub(super) fn seeded(seed: u64) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut pick = |count: usize| random.next_u32() as usize % count;
         let both =
@@ -210,7 +210,7 @@ impl Policy {
     }
 
     /// Whether a call arrives; `None` if the overlay has no part in it. `is_authenticated` is about the tunnel between the hosts.
-    pub fn passes(&self, call: &Call, is_authenticated: bool) -> Option<bool> {
+    pub(super) fn passes(&self, call: &Call, is_authenticated: bool) -> Option<bool> {
         let Call { from, to, port, protocol, .. } = *call;
         let (machine, source) = (to.machine(), call.source());
         let is_published = port == PUBLISHED_PORT;

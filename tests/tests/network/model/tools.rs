@@ -24,7 +24,7 @@ fn ask(world: &World, call: &Call, request: Request) -> Result<Response> {
     Ok(world.lab().control(host.map_or("h1", name_of))?.call(request)?)
 }
 
-pub fn of_trace(world: &World, call: &Call, passes: bool) -> Result<Option<String>> {
+pub(super) fn of_trace(world: &World, call: &Call, passes: bool) -> Result<Option<String>> {
     let request = TraceRequest {
         from: world.address(call.source(), call.family).to_string(),
         to: world.address(call.to, call.family).to_string(),
@@ -48,7 +48,7 @@ pub fn of_trace(world: &World, call: &Call, passes: bool) -> Result<Option<Strin
     Ok(lacks_line.then(|| format!("trace prints no line that allows it: {call:?}: {last:?}")))
 }
 
-pub fn of_policy_test(world: &World, call: &Call, passes: bool) -> Result<Option<String>> {
+pub(super) fn of_policy_test(world: &World, call: &Call, passes: bool) -> Result<Option<String>> {
     let test = PolicyTest {
         from: world.address(call.source(), call.family),
         to: world.address(call.to, call.family),
@@ -64,7 +64,7 @@ pub fn of_policy_test(world: &World, call: &Call, passes: bool) -> Result<Option
 }
 
 /// `exposure --from` lists machines and ports, whichever address leads there.
-pub fn of_exposure(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>> {
+pub(super) fn of_exposure(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>> {
     let mut reached: BTreeMap<(Machine, Family), BTreeMap<(Machine, u16, Protocol), (Call, bool)>> = BTreeMap::new();
     for (call, passes) in calls.iter().filter(|(call, _)| call.source() == Address::Of(call.from)) {
         let of_sender = reached.entry((call.from, call.family)).or_default();
@@ -74,12 +74,16 @@ pub fn of_exposure(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>>
     let mut faults = Vec::new();
     for ((from, family), targets) in reached {
         let request = ExposureRequest::Reach { from: world.address(Address::Of(from), family).to_string() };
-        let asked = from.host().map_or("h1", name_of);
-        let Response::Exposure(report) = world.lab().control(asked)?.call(Request::Exposure(request))? else {
+        let Response::Exposure(report) = world.lab().control("h1")?.call(Request::Exposure(request))? else {
             bail!("no report for {from:?}")
         };
         // A host reaches published ports from its underlay address too, which is another source.
-        let is_compared = |call: &Call| !matches!(from, Machine::Host(_)) || call.port != PUBLISHED_PORT;
+        // The network would reach those of the other host if its router had a route there.
+        let is_compared = |call: &Call| {
+            let has_other_way =
+                matches!(from, Machine::Host(_)) || from == Machine::Network && call.to.machine().host() != from.host();
+            call.port != PUBLISHED_PORT || !has_other_way
+        };
         for (call, passes) in targets.into_values().filter(|(call, _)| is_compared(call)) {
             let rows: Vec<&EntryPoint> = report.ways.iter().filter(|row| lists(world, row, &call)).collect();
             if rows.is_empty() == passes {

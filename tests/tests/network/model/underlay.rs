@@ -126,3 +126,35 @@ fn member_gets_no_calls_for_an_address_that_it_only_lists() -> Result<()> {
     let mut conversation = Conversation::open(overlay.container("h1c1").view.namespace(), server.address(), MAX_WAIT)?;
     conversation.exchange(MAX_WAIT)
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn flow_watch_prints_the_line_that_allows_what_a_default_refuses() -> Result<()> {
+    if !can_make_namespaces("advice") {
+        return Ok(());
+    }
+    let hosts = HostSpec::numbered(2);
+    let overlay = Overlay::start(&lab_name("advice"), Binaries::for_tests()?, &hosts, 1, "wireguard", |_| {})?;
+    let _logs = overlay.lab.logs_on_failure();
+    let caller = overlay.container("h1c1");
+
+    // The kernel refuses at the container's own host, and the daemon at the other.
+    for host in overlay.lab.hosts() {
+        let sshd = Echo::start(host.view().namespace(), SocketAddr::new(host.underlay_v4().into(), 22))?;
+        await_way(&overlay, sshd.address(), host.name() == "h2")?;
+        assert!(Conversation::open(caller.view.namespace(), sshd.address(), MAX_WAIT).is_err());
+
+        let printed = || {
+            let lines =
+                overlay.lab.ctl_ok(host.name(), &["flow", "watch", "--once", "--local", "--port", "22"]).ok()?;
+            Some(lines.split_once("permitted by `")?.1.split_once('`')?.0.to_owned())
+        };
+        let (rule, _) = wait_for("the line", MAX_WAIT, printed)?;
+        assert_eq!(rule, format!("allow tcp/22 from {} to {}", caller.v4, host.underlay_v4()));
+
+        let policy = serde_json::from_value(serde_json::json!({ "default": "members", "rules": [rule] }))?;
+        overlay.change(host.name(), &overlay_control::api::Request::PolicyApply { policy: Some(policy) })?;
+        Conversation::open(caller.view.namespace(), sshd.address(), MAX_WAIT)?.exchange(MAX_WAIT)?;
+    }
+    Ok(())
+}

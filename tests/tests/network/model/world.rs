@@ -17,7 +17,7 @@ use super::oracle::*;
 const NETWORK: [&str; 2] = ["192.168.7.0/24", "fd77::/64"];
 const FOREIGN: [&str; 2] = ["10.99.0.1", "fd99::1"];
 
-pub struct World {
+pub(super) struct World {
     encapsulation: &'static str,
     /// IPv4 first.
     addresses: BTreeMap<Address, [IpAddr; 2]>,
@@ -26,7 +26,7 @@ pub struct World {
     cluster: Certified,
 }
 
-pub fn name_of(host: Host) -> &'static str {
+pub(super) fn name_of(host: Host) -> &'static str {
     if host == Host::H1 { "h1" } else { "h2" }
 }
 
@@ -115,7 +115,7 @@ fn connect_foreign_peer(lab: &Lab, device_file: &str) -> Result<Laptop> {
 }
 
 impl World {
-    pub fn start(subject: &str, binaries: Binaries, encapsulation: &'static str) -> Result<World> {
+    pub(super) fn start(subject: &str, binaries: Binaries, encapsulation: &'static str) -> Result<World> {
         let cluster = start_cluster(subject, binaries, encapsulation)?;
         let lab = &cluster.lab;
         let (mut addresses, mut namespaces) = (BTreeMap::new(), BTreeMap::new());
@@ -193,28 +193,28 @@ impl World {
         Ok(())
     }
 
-    pub fn lab(&self) -> &Lab {
+    pub(super) fn lab(&self) -> &Lab {
         &self.cluster.lab
     }
 
-    pub fn families(&self) -> &'static [Family] {
+    pub(super) fn families(&self) -> &'static [Family] {
         &[Family::V4, Family::V6]
     }
 
-    pub fn is_authenticated(&self) -> bool {
+    pub(super) fn is_authenticated(&self) -> bool {
         self.encapsulation == "wireguard"
     }
 
-    pub fn address(&self, address: Address, family: Family) -> IpAddr {
+    pub(super) fn address(&self, address: Address, family: Family) -> IpAddr {
         self.addresses[&address][family as usize]
     }
 
-    pub fn namespace(&self, machine: Machine) -> &str {
+    pub(super) fn namespace(&self, machine: Machine) -> &str {
         &self.namespaces[&machine]
     }
 
     /// The file of a policy. A rule with addresses has a line for each family.
-    pub fn text(&self, policy: &Policy) -> String {
+    pub(super) fn text(&self, policy: &Policy) -> String {
         let mut lines = Vec::new();
         for Rule { action, traffic, from, to } in &policy.rules {
             let traffic =
@@ -235,7 +235,7 @@ impl World {
         format!("{}default {}\n", lines.concat(), policy.default)
     }
 
-    pub fn apply(&self, policy: &Policy) -> Result<()> {
+    pub(super) fn apply(&self, policy: &Policy) -> Result<()> {
         fs::write(self.lab().host("h1")?.path("/run/overlay/rules.txt"), self.text(policy))?;
         // It exits with 10 if a busy host takes longer than its wait.
         let output = self.lab().ctl("h1", &["policy", "apply", "/run/overlay/rules.txt"])?;

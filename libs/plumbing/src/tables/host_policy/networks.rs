@@ -4,7 +4,7 @@ use overlay_dataplane::{HostPolicy, HostRule};
 use overlay_wire::Prefix;
 
 use super::translated::family;
-use super::{AFTER_DNAT, ICMP_ERRORS, NamedSets, rule_chains, rule_lines, uncached_verdict};
+use super::{AFTER_DNAT, ICMP_ERRORS, NamedSets, refusals, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
 use crate::nft::line;
 
@@ -30,6 +30,7 @@ pub(super) fn chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingC
     // DNS queries from another engine's bridge, whose network may be announced.
     line(text, 2, format_args!("ct status & dnat == dnat accept"));
     text.push_str(&first);
+    refusals::note(text, networks.to_others);
     for (protocols, action) in [("meta l4proto { 1, 58 } ", networks.to_echo), ("", networks.to_others)] {
         line(text, 2, format_args!("{protocols}counter {} comment \"default\"", uncached_verdict(action)));
     }

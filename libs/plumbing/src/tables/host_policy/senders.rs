@@ -10,7 +10,7 @@ use overlay_dataplane::{DecidedBy, HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, RuleProtocol};
 
 use super::translated::family;
-use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, pod_policy, rule_chains, rule_lines, uncached_verdict};
+use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, pod_policy, refusals, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
 use crate::desired::may_be_host;
 use crate::nft::{is_quotable, line};
@@ -99,7 +99,10 @@ fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig
     text.push_str(&first);
     match senders.without_rule.map(|refusal| refusal.by) {
         Some(DecidedBy::Rule(place)) => line(text, 2, format_args!("counter drop comment \"rule {}\"", place + 1)),
-        Some(_) => line(text, 2, format_args!("counter drop comment \"default\"")),
+        Some(_) => {
+            refusals::note(text, FilterAction::Deny);
+            line(text, 2, format_args!("counter drop comment \"default\""));
+        }
         None => {}
     }
     line(text, 1, format_args!("}}"));

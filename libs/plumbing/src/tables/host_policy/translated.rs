@@ -6,7 +6,7 @@ use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::FilterAction;
 
-use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, rule_chains, rule_lines, uncached_verdict};
+use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, refusals, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
 use crate::nft::line;
 
@@ -64,6 +64,7 @@ pub(super) fn published_chains(text: &mut String, sets: &mut NamedSets, config: 
     });
     line(text, 1, format_args!("chain {TO_PUBLISHED} {{"));
     text.push_str(&first);
+    refusals::note(text, by_default);
     line(text, 2, format_args!("counter {} comment \"default\"", uncached_verdict(by_default)));
     line(text, 1, format_args!("}}"));
 
