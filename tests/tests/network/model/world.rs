@@ -107,7 +107,7 @@ fn connect_foreign_peer(lab: &Lab, device_file: &str) -> Result<Laptop> {
         "[Interface]\nPrivateKey = {}\nAddress = {v4}/32, {v6}/128\nListenPort = 51820\nMTU = 1280\n\
          [Peer]\nPublicKey = {}\nEndpoint = {}\nAllowedIPs = {}\n",
         private_key.trim(),
-        setting("PublicKey")?,
+        shell(lab, "h1", "wg pubkey < /run/overlay/wireguard.key")?.trim(),
         setting("Endpoint")?,
         setting("AllowedIPs")?,
     );
