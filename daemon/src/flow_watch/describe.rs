@@ -19,10 +19,7 @@ use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind};
 
 use super::naming::FlowNamer;
-use crate::discovery::names::LookupEvent;
-
-/// The addresses at the start of a host's prefix that are its own, or that it masks clients with.
-const HOST_ADDRESSES: std::ops::RangeInclusive<u8> = 1..=3;
+use crate::discovery::names::{LookupEvent, container_addresses};
 
 /// The services that have an instance at each address.
 pub(super) type ServicesByAddress = HashMap<IpAddr, Vec<String>>;
@@ -59,12 +56,7 @@ impl FlowDescriber<'_> {
         if let Some(shadow) = self.shadow {
             let (ends, labels) = self.tables.classes_of(tuple, |it| self.is_own(it));
             let decision = shadow.foresee(tuple, ends, labels, is_expired);
-            let leaves_names = || {
-                matches!(
-                    shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED),
-                    LookupVerdict::Unconcerned | LookupVerdict::Open
-                )
-            };
+            let leaves_names = || shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED) == LookupVerdict::Open;
             if decision.allows() || circumstance == Some(EndAttribute::HostResolver) && !leaves_names() {
                 return DescribeOutcome::Exempt;
             } else if decision.missing().is_some() {
@@ -123,9 +115,8 @@ impl FlowDescriber<'_> {
         })
     }
 
-    /// All addresses of one of this host's containers.
     fn container_addresses(&self, address: IpAddr) -> Vec<IpAddr> {
-        self.naming.shared.learned.addresses_of(self.naming.zone.links_of(&address))
+        container_addresses(self.naming.shared, &self.naming.zone, address)
     }
 
     fn source(&self, address: IpAddr) -> Option<RecordedEnd> {
@@ -187,10 +178,7 @@ impl FlowDescriber<'_> {
         let services = self.instances.get(&address).cloned().unwrap_or_default();
         let mut end = RecordedEnd { host, services, ..RecordedEnd::at(RecordedEndKind::Machine, address) };
 
-        let prefix = tables.owners.lookup_entry(address).filter(|_| tables.in_pool(address));
-        let is_of_host =
-            prefix.is_some_and(|(prefix, _)| HOST_ADDRESSES.clone().any(|it| prefix.nth(it.into()) == Some(address)));
-        if is_of_host {
+        if tables.is_reserved_by_host(address) {
             let labels = self.naming.identities.labels(address).unwrap_or_default();
             (end.role, end.name, end.labels) = (RecordedEndKind::Host, end.host.clone(), labels.as_ref().clone());
             end.network = zone.network_of(address).to_owned();

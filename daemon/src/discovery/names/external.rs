@@ -5,11 +5,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_dataplane::CompiledPolicy;
+use overlay_dataplane::history::selector_of_container;
 use overlay_dataplane::policy::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
+use overlay_forwarder::shared::ForwarderState;
+use overlay_plumbing::PlumbingHandle;
 use overlay_services::{
-    DnsQuestion, DnsTransport, QueryClient, QueryOutcome, answer_from_other_networks, failure, question, relayed_for,
+    DnsQuestion, DnsTransport, DnsZone, QueryClient, QueryOutcome, answer_from_other_networks, failure, question, relayed_for,
 };
 use overlay_wire::dns_relay::{DnsRelayAction, PlainQuery};
+use overlay_wire::policy::domain;
 
 use super::forward::{self, ClientTransport, DnsForwarder, ForwardError, NXDOMAIN, REFUSED, SERVFAIL, has_records};
 use super::{LookupEvent, NameParts};
@@ -103,7 +107,10 @@ impl ExternalResolver {
             QueryVerdict::Undecided => query.failure(SERVFAIL, DnsRelayAction::Repeat),
             QueryVerdict::Refuse(place) => {
                 counters.refused.fetch_add(1, Relaxed);
-                noted.refused_by = Some(refusal_text(&shared.snapshot.load().tables.policy, place));
+                let refusal = refusal_text(&shared.snapshot.load().tables.policy, place);
+                // No rule gives an internal network a way out.
+                let line = allowing_line(&internal_clients.plumbing, "any", *client, &noted.name).filter(|_| may_forward);
+                noted.refused_by = Some(with_advice(refusal, line.as_deref(), place));
                 self.parts.lookups.note(noted);
                 // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.
                 query.failure(
@@ -181,9 +188,8 @@ impl ExternalResolver {
         }
     }
 
-    /// All addresses of the container that has this one; none for any other client.
     fn container_addresses(&self, client: IpAddr) -> Vec<IpAddr> {
-        self.parts.internal_clients.shared().learned.addresses_of(self.parts.zone.load().links_of(&client))
+        container_addresses(self.parts.internal_clients.shared(), &self.parts.zone.load(), client)
     }
 
     /// The response with the containers of other networks that a rule lets the client reach.
@@ -195,6 +201,34 @@ impl ExternalResolver {
             QueryOutcome::Reply(response) => Some(response),
             QueryOutcome::Denial(_) | QueryOutcome::Elsewhere | QueryOutcome::Nothing => None,
         }
+    }
+}
+
+/// The addresses by which the policy judges a client's queries: all of a container's, and none of any other client.
+///
+/// Hosts, devices and other engines' containers reach the outside without the overlay, so refusing them a name would close nothing.
+pub(crate) fn container_addresses(shared: &ForwarderState, zone: &DnsZone, client: IpAddr) -> Vec<IpAddr> {
+    let addresses = shared.learned.addresses_of(zone.links_of(&client));
+    // A container may be too new for the table, or be another host's that a rule lets call the server's own port.
+    if addresses.is_empty() && shared.snapshot.load().tables.may_be_container(client) {
+        return vec![client];
+    }
+    addresses
+}
+
+/// The rule that allows a container some traffic to a name, and so its query; `None` if no rule can have that name.
+pub(crate) fn allowing_line(plumbing: &PlumbingHandle, traffic: &str, container: IpAddr, name: &str) -> Option<String> {
+    let labels = plumbing.labels().borrow().known.get(&container).cloned().unwrap_or_default();
+    let source = selector_of_container(&labels, container);
+    domain::is_name(name).then(|| format!("allow {traffic} from {source} to domain:{name}"))
+}
+
+/// Adds the line that allows a query to the text of its refusal by the rule at this place, or by the default.
+pub(crate) fn with_advice(refusal: String, line: Option<&str>, place: Option<u32>) -> String {
+    match (line, place) {
+        (Some(line), Some(_)) => format!("{refusal}; to allow it, put `{line}` in front"),
+        (Some(line), None) => format!("{refusal}; add `{line}`"),
+        (None, _) => refusal,
     }
 }
 

@@ -33,7 +33,7 @@ use crate::process::descriptors::DescriptorStore;
 use crate::process::shutdown::ShutdownMode;
 use overlay_plumbing::ports::table::OwnServer;
 
-pub(crate) use external::refusal_text;
+pub(crate) use external::{allowing_line, container_addresses, refusal_text, with_advice};
 pub(crate) use internal_clients::InternalClients;
 pub(crate) use lookups::{DnsQueryEventQueue, LookupEvent};
 pub(crate) use moves::MoveReporter;

@@ -14,11 +14,11 @@ use overlay_dataplane::policy::{NameQuery, QueryVerdict};
 use overlay_dataplane::{
     DecidedBy, DefaultReason, DropReason, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
 };
-use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
+use overlay_wire::packet::protocol::{ICMP, ICMPV6};
 use overlay_wire::policy::{RuleProtocol, domain};
 
 use super::{PacketEnd, PacketTracer};
-use crate::discovery::names::{OwnLookups, refusal_text};
+use crate::discovery::names::{OwnLookups, allowing_line, refusal_text, with_advice};
 use crate::requests::not_found;
 
 const PREFIX: &str = "domain:";
@@ -49,17 +49,13 @@ impl PacketTracer {
         let test = DomainTest { from: request.from.clone(), to: request.to.clone(), protocol, port: request.port };
         let DomainPath { query, tuple, steps, is_answered, .. } = self.to_domain(&test).await?;
 
-        let traffic = if has_ports(protocol) {
-            format!("{}/{}", RuleProtocol::Number(protocol), tuple.dst_port)
-        } else {
-            RuleProtocol::Number(tuple.protocol).to_string()
-        };
+        let traffic = traffic_of(&tuple);
         let name = name_in(&request.to).unwrap_or_default();
-        let permit =
-            format!("a rule that allows {traffic} to domain:{name}, in front (`overlayctl policy apply FILE`)");
+        let line = allowing_line(&self.plumbing, &traffic, tuple.src, &name);
+        let permit = line.map(|line| format!("the rule `{line}`, in front (`overlayctl policy apply FILE`)"));
         let step = |stage: &str, text, passes: bool| {
             let step = self.own_step(stage, if passes { TraceOutcome::Pass } else { TraceOutcome::Denied }, text);
-            TraceStep { permit: (!passes).then(|| permit.clone()), ..step }
+            TraceStep { permit: permit.clone().filter(|_| !passes), ..step }
         };
         let of_filter = steps
             .into_iter()
@@ -116,17 +112,20 @@ impl PacketTracer {
         let mut tuple = FlowTuple { src: source, dst: assumed, protocol, src_port: 0, dst_port: test.port };
 
         let refusal = match tables.policy.judge_query(&query) {
-            QueryVerdict::Refuse(place) => Some((refusal_text(&tables.policy, place), place)),
-            QueryVerdict::Undecided => Some(("the container's labels are not known yet".to_owned(), None)),
+            QueryVerdict::Refuse(place) => {
+                let line = allowing_line(&self.plumbing, &traffic_of(&tuple), source, &name);
+                Some((refusal_text(&tables.policy, place), line, place))
+            }
+            QueryVerdict::Undecided => Some(("the container's labels are not known yet".to_owned(), None, None)),
             QueryVerdict::Forward | QueryVerdict::LeaveToEngine => None,
         };
-        if let Some((why, place)) = refusal {
+        if let Some((why, line, place)) = refusal {
             let query = format!("DNS gives no answer for {name}; {why}");
             let decided_by = Some(place.map_or(DecidedBy::Default(DefaultReason::Deny), DecidedBy::Rule));
             let step = PathStep {
                 stage: PacketStage::Policy,
                 outcome: StepOutcome::Drop(DropReason::PolicyDeny),
-                detail: query.clone(),
+                detail: with_advice(query.clone(), line.as_deref(), place),
                 decided_by,
             };
             return Ok(DomainPath { query, tuple, steps: vec![step], tables, is_answered: false });
@@ -172,6 +171,12 @@ impl PacketTracer {
         let elsewhere = || refused("it is not a container of this host", "run the command on the container's host");
         candidates.into_iter().find(is_own).ok_or_else(elsewhere)
     }
+}
+
+/// A flow's protocol and port, as a rule has them.
+fn traffic_of(tuple: &FlowTuple) -> String {
+    let protocol = RuleProtocol::Number(tuple.protocol);
+    if protocol.has_ports() { format!("{protocol}/{}", tuple.dst_port) } else { protocol.to_string() }
 }
 
 /// The name in a word, with or without `domain:`.

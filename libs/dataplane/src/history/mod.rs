@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 pub use audit::AuditLine;
 pub use dry_run::{ChangeEffect, DryRunFinding, NodeDryRun, try_policies};
 pub use ends::{HistoryEnd, PodProfile, describe_traffic};
-pub use naming::HostRecording;
+pub use naming::{HostRecording, selector_of_container};
 pub use recording::{ActiveRecording, BaselineFilters, DescribeOutcome, FlowDescription, SCAN_INTERVAL};
 pub use replay::{ReplayReport, ReplayedFlows, findings, replay, replay_all};
 pub use store::{RememberedFlow, WINDOW};

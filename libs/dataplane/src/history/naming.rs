@@ -4,8 +4,10 @@
 //! itself.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 
 use overlay_wire::Prefix;
+use overlay_wire::gossip::LabelSet;
 use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedFlow, RecordingData};
 use overlay_wire::policy::{FilterAction, FilterRule, RuleOptions, RuleProtocol, Selector, domain, project};
 
@@ -29,6 +31,12 @@ impl HostRecording {
         let end = |index: u32| self.recorded.ends.get(index as usize);
         self.recorded.flows.iter().filter_map(move |flow| Some((flow, [end(flow.from)?, end(flow.to)?])))
     }
+}
+
+/// The text of the selector for a container in one line of advice. Without a label that says what it is for, that is its address.
+#[must_use]
+pub fn selector_of_container(labels: &LabelSet, address: IpAddr) -> String {
+    named_by_labels(labels).find(reads_back).map_or_else(|| address.to_string(), |selector| selector.to_string())
 }
 
 /// Chooses the selector for an end.
@@ -63,20 +71,27 @@ impl<'a> SelectorChooser<'a> {
     }
 
     fn of_container(&self, end: &RecordedEnd) -> Vec<Selector> {
-        let label = |key: &str| Some(Selector::Label { key: key.to_owned(), value: end.labels.get(key)?.clone() });
-        let of_service = end.labels.get(project::KEY).and_then(|name| label(&format!("{}.{name}", project::KEY)));
-
         let is_id = |value: &str| value.split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= ID_DIGITS);
         let mut others = Vec::from_iter(end.labels.iter().filter(|(_, value)| !is_id(value)));
         others.sort_by_key(|label| self.label_counts.get(label));
 
-        let named = of_service.into_iter().chain([project::KEY].into_iter().chain(ROLE_KEYS).filter_map(label));
-        named
+        named_by_labels(&end.labels)
             .chain(end.services.iter().cloned().map(Selector::Service))
-            .chain(others.into_iter().filter_map(|(key, _)| label(key)))
+            .chain(others.into_iter().filter_map(|(key, _)| label(&end.labels, key)))
             .chain([Selector::Network(end.network.clone())])
             .collect()
     }
+}
+
+/// The selectors that say what a container is for, the best first.
+fn named_by_labels(labels: &LabelSet) -> impl Iterator<Item = Selector> {
+    let of_service = labels.get(project::KEY).and_then(|name| label(labels, &format!("{}.{name}", project::KEY)));
+    let others = [project::KEY].into_iter().chain(ROLE_KEYS).filter_map(|key| label(labels, key));
+    of_service.into_iter().chain(others)
+}
+
+fn label(labels: &LabelSet, key: &str) -> Option<Selector> {
+    Some(Selector::Label { key: key.to_owned(), value: labels.get(key)?.clone() })
 }
 
 fn reads_back(selector: &Selector) -> bool {

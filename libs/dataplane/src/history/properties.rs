@@ -142,33 +142,26 @@ proptest! {
     fn stricter_policy_permits_no_packet_and_no_query(before in policy(), added in rule(), index: Index) {
         let mut after = before.clone();
         let allows = Vec::from_iter((0..before.rules.len()).filter(|it| before.rules[*it].action == FilterAction::Allow));
-        let removed = match added.action {
+        match added.action {
             FilterAction::Allow if allows.is_empty() => return Ok(()),
-            FilterAction::Allow => Some(after.rules.remove(*index.get(&allows))),
-            _ => {
-                after.rules.insert(index.index(before.rules.len() + 1), added);
-                None
-            }
-        };
+            FilterAction::Allow => drop(after.rules.remove(*index.get(&allows))),
+            _ => after.rules.insert(index.index(before.rules.len() + 1), added),
+        }
 
         let (mut looser, mut stricter) = (host(&before), host(&after));
-        let opens_dns = |container, name| !is_answered(&looser, container, name) && is_answered(&stricter, container, name);
-        let names = SERVERS.map(|(name, ..)| name).into_iter().chain(["other.test"]);
-        let has_opened_dns = names.flat_map(|name| CONTAINERS[..3].iter().map(move |(it, _)| (*it, name))).any(|(it, name)| opens_dns(it, name));
-        if has_opened_dns {
-            // The exception in the reference: the last domain goes, and DNS was closed only as a side effect.
-            let may_need_names = |it: &FilterRule| it.action == FilterAction::Allow && matches!(it.to, Selector::Prefix(_) | Selector::Host(_));
-            prop_assert!(removed.is_some_and(|it| matches!(it.to, Selector::Domain(_))), "{before}\n{after}");
-            prop_assert!(after.default == DefaultPolicy::Deny || after.rules.iter().any(may_need_names), "{before}\n{after}");
+        for name in SERVERS.map(|(name, ..)| name).into_iter().chain(["other.test"]) {
+            for (container, _) in &CONTAINERS[..3] {
+                prop_assert!(is_answered(&looser, container, name) || !is_answered(&stricter, container, name), "{before}\n{after}");
+            }
         }
-        // The other exception: a refusal by domain cannot stop a container that knows the address without DNS.
+        // The exception in the reference: a refusal by domain cannot stop a container that knows the address without DNS.
         let refuses_domain = before.rules.iter().any(|it| it.action != FilterAction::Allow && matches!(it.to, Selector::Domain(_)));
         for (tuple, name) in calls() {
             let [before_works, after_works] = [&mut looser, &mut stricter].map(|world| {
                 let is_known = name.is_none_or(|name| !refuses_domain || is_answered(world, &tuple.src.to_string(), name));
                 is_known && works(world, &tuple, None)
             });
-            prop_assert!(before_works || !after_works || has_opened_dns && refuses_domain, "{tuple}\n{before}\n{after}");
+            prop_assert!(before_works || !after_works, "{tuple}\n{before}\n{after}");
         }
     }
 

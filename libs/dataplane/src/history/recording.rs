@@ -20,7 +20,7 @@ use crate::end::EndClass;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
 use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, FlowEventBatch, FlowTuple, LabelUse};
-use crate::tables::PacketTables;
+use crate::tables::{OwnerLocation, PacketTables};
 
 /// The interval between scans. A closed connection stays in the flow table, and in the kernel's, for ten seconds.
 pub const SCAN_INTERVAL: Duration = Duration::from_secs(4);
@@ -38,6 +38,8 @@ const MAX_PENDING: usize = 8192;
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The time that a new shadow policy may need to be compiled.
 const SHADOW_START: Duration = Duration::from_secs(2);
+/// The numbers of the addresses that a host reserves in its prefix.
+const HOST_ADDRESSES: [u128; 3] = [1, 2, 3];
 /// A flow that has been silent for longer may have outlived its container.
 const MAX_IDLE: Duration = Duration::from_secs(30);
 
@@ -108,6 +110,27 @@ impl PacketTables {
 
         let classes = self.classify(tuple);
         (classes.ends, classes.labels)
+    }
+
+    /// Whether an address is one of the first of a host's prefix, which are the host's own or stand in for its clients.
+    #[must_use]
+    pub fn is_reserved_by_host(&self, address: IpAddr) -> bool {
+        let prefix = self.owners.lookup_entry(address).filter(|_| self.in_pool(address));
+        prefix.is_some_and(|(prefix, _)| HOST_ADDRESSES.into_iter().any(|number| prefix.nth(number) == Some(address)))
+    }
+
+    /// Whether an address is in the pool, and not that of a host, a device or a foreign peer.
+    #[must_use]
+    pub fn may_be_container(&self, address: IpAddr) -> bool {
+        let is_foreign = match self.next_hop(address) {
+            Some(OwnerLocation::Peer(peer)) => self.peer(peer).is_none_or(|peer| !peer.member),
+            Some(OwnerLocation::Local) | None => false,
+        };
+        self.in_pool(address)
+            && !is_foreign
+            && !self.local.host.contains(&address)
+            && !self.is_reserved_by_host(address)
+            && self.policy.device_name(address).is_none()
     }
 
     /// Whether a rule about a domain can open an address.

@@ -1,7 +1,7 @@
 //! The decision on a container's DNS query for an outside name. The server, `trace`, `policy test` and `policy try` all ask here.
 //!
-//! A query can carry data out, so a container that may reach only some domains, or nothing at all, gets no other answers. One that rules
-//! allow some addresses keeps its answers, because it may know those addresses by name.
+//! A query can carry data out. So where the default or a rule closes the outside to a container, a name resolves only if a rule allows
+//! it that domain, or the whole outside. A rule for an address, a host or a proxy allows no name.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,13 +14,11 @@ use super::matcher::EndRules;
 
 /// A placeholder for any domain name that no rule mentions.
 pub const UNNAMED: &str = "";
-/// The label of a proxy, whose sites are called by outside names.
-const PROXY_LABEL_KEY: &str = "proxy";
 
 /// A query for a name that is not the overlay's.
 #[derive(Clone, Copy, Debug)]
 pub struct NameQuery<'a> {
-    /// All addresses of the container that asks; none for any other client.
+    /// All addresses of the container that asks. Other clients, such as hosts and devices, have none and get every answer.
     pub addresses: &'a [IpAddr],
     /// The name, in lower case and without a final dot.
     pub name: &'a str,
@@ -48,8 +46,6 @@ pub enum QueryVerdict {
 /// The policy's verdict on a name. Among a container's addresses, the greatest verdict counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LookupVerdict {
-    /// No rule about a domain concerns the container.
-    Unconcerned,
     /// It gets no answer, because of the rule at this position, or else because of the default.
     Refused(Option<u32>),
     /// It may reach the outside, and no rule has this name.
@@ -68,47 +64,38 @@ impl LookupVerdict {
             Self::Undecided => QueryVerdict::Undecided,
             _ if query.is_of_cluster => QueryVerdict::Forward,
             Self::Refused(position) => QueryVerdict::Refuse(position),
-            Self::Unconcerned | Self::Open if query.has_engine => QueryVerdict::LeaveToEngine,
-            Self::Unconcerned | Self::Open | Self::Watched => QueryVerdict::Forward,
+            Self::Open if query.has_engine => QueryVerdict::LeaveToEngine,
+            Self::Open | Self::Watched => QueryVerdict::Forward,
         }
     }
 }
 
-/// Those of the rules at these positions that bear on every query; `None` if no rule can refuse one.
+/// Those of the rules at these positions that open or close the whole outside; `None` if no rule bears on a query.
 pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[FilterRule]) -> Option<Arc<RuleBits>> {
-    let (mut applicable, mut may_refuse) = (Vec::new(), false);
+    let (mut of_outside, mut has_domains) = (Vec::new(), false);
     for (position, rule) in positions.filter_map(|position| Some((position, rules.get(position as usize)?))) {
-        let closes = refuses_all(rule) && covers_outside(&rule.to);
-        may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
-        if closes || rule.action == FilterAction::Allow && may_have_outside_name(&rule.to) {
-            applicable.push(position);
+        has_domains |= matches!(rule.to, Selector::Domain(_));
+        if covers_outside(&rule.to) && (refuses_all(rule) || allows_connections(rule)) {
+            of_outside.push(position);
         }
     }
-    may_refuse.then(|| Arc::new(RuleBits::from_sorted(&applicable)))
-}
-
-/// The verdict of the rules on one of a container's addresses.
-#[derive(Clone, Copy)]
-struct AddressVerdict {
-    lookup: LookupVerdict,
-    /// The rule that closes the whole outside to it.
-    closed_by: Option<u32>,
-    /// Whether a rule before that one allows something which may have an outside name.
-    may_need_names: bool,
+    (has_domains || !of_outside.is_empty()).then(|| Arc::new(RuleBits::from_sorted(&of_outside)))
 }
 
 impl CompiledPolicy {
-    /// Whether any rule can refuse a query.
+    /// Whether the default or a rule can refuse a query, or a rule needs to see answers.
     #[must_use]
     pub fn judges_queries(&self) -> bool {
-        self.matcher.queries.is_some()
+        let mut of_outside = self.matcher.queries.iter().flat_map(|rules| rules.iter());
+        self.set.default == DefaultPolicy::Deny
+            || self.has_domain_rules()
+            || of_outside.any(|position| self.action(position) != FilterAction::Allow)
     }
 
-    /// Whether the rules may refuse a query of the container with this address, or need to see its answer.
+    /// Whether the policy may refuse a query of the container with this address, or needs to see its answer.
     #[must_use]
     pub fn judges_queries_of(&self, address: IpAddr) -> bool {
-        self.has_domain_rules()
-            || !matches!(self.judge_lookup(&[address], UNNAMED), LookupVerdict::Unconcerned | LookupVerdict::Open)
+        self.has_domain_rules() || self.judge_lookup(&[address], UNNAMED) != LookupVerdict::Open
     }
 
     /// Decides a query.
@@ -134,78 +121,50 @@ impl CompiledPolicy {
 
     /// Judges a query by the first rule that has any of its names. `sources` are the container's addresses, each with its rules.
     pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> LookupVerdict {
-        let Some(applicable) = self.matcher.queries.as_deref() else { return LookupVerdict::Unconcerned };
+        if !self.judges_queries() {
+            return LookupVerdict::Open;
+        }
+
+        let relevant = self.rules_about(names);
+        let verdicts = sources.iter().map(|(address, rules)| self.address_verdict(*address, *rules, &relevant));
+        verdicts.max().unwrap_or(LookupVerdict::Open)
+    }
+
+    /// The rules that bear on a query for any of these names.
+    pub(super) fn rules_about(&self, names: &[&str]) -> RuleBits {
         let domains = self.matcher.domains.iter();
         let covering = domains.flat_map(|index| names.iter().flat_map(|name| index.covering(name)));
-        let covering = RuleBits::from_unsorted(covering.collect());
-
-        let verdicts = Vec::from_iter(
-            sources.iter().map(|(address, rules)| self.address_verdict(*address, *rules, [&covering, applicable])),
-        );
-        let lookup =
-            verdicts.iter().map(|address_verdict| address_verdict.lookup).max().unwrap_or(LookupVerdict::Unconcerned);
-        match verdicts.iter().find_map(|address_verdict| address_verdict.closed_by) {
-            Some(position)
-                if lookup == LookupVerdict::Unconcerned
-                    && !verdicts.iter().any(|address_verdict| address_verdict.may_need_names) =>
-            {
-                LookupVerdict::Refused(Some(position))
-            }
-            _ => lookup,
-        }
+        let of_outside = self.matcher.queries.iter().flat_map(|rules| rules.iter());
+        RuleBits::from_unsorted(covering.chain(of_outside).collect())
     }
 
-    /// Goes through those of an address's rules that are in either set.
-    fn address_verdict(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> AddressVerdict {
-        let mut address_verdict =
-            AddressVerdict { lookup: LookupVerdict::Undecided, closed_by: None, may_need_names: false };
-        let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
-        let allowed_domains = || allowing.into_iter().flat_map(|rules| source.also_in([rules; 2]));
-        if source.also_in(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
-            return address_verdict;
-        }
-
-        let has_allowed_domains = allowed_domains().next().is_some();
+    /// The verdict of the relevant rules on one of a container's addresses.
+    fn address_verdict(&self, address: IpAddr, source: EndRules<'_>, relevant: &RuleBits) -> LookupVerdict {
         let (mut is_open, mut is_named) = (false, false);
-        for (position, rule) in source.also_in(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
-            let closes = !is_open && refuses_all(rule);
-            // A refused default route closes lookups only for containers that need no names.
-            let closes_outside = match &rule.to {
-                Selector::Prefix(route) => {
-                    closes && route.is_ipv4() == address.is_ipv4() && !address_verdict.may_need_names
-                }
-                _ => closes,
-            };
+        for position in source.also_in([relevant; 2]) {
+            let Some(rule) = self.set.rules.get(position as usize) else { continue };
             match &rule.to {
-                Selector::Domain(_) if closes => {
-                    return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
-                }
-                _ if address_verdict.closed_by.is_some() => {}
-                Selector::Domain(_) if rule.action == FilterAction::Allow => {
-                    return AddressVerdict { lookup: LookupVerdict::Watched, ..address_verdict };
-                }
+                Selector::Prefix(route) if route.is_ipv4() != address.is_ipv4() => {}
+                _ if source.is_uncertain(position) => return LookupVerdict::Undecided,
+                _ if refuses_all(rule) && !is_open => return LookupVerdict::Refused(Some(position)),
+                Selector::Domain(_) if rule.action == FilterAction::Allow => return LookupVerdict::Watched,
                 Selector::Domain(pattern) => is_named |= pattern != "*",
-                _ if closes_outside && has_allowed_domains => {
-                    return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
-                }
-                _ if closes_outside => address_verdict.closed_by = Some(position),
-                to if rule.action == FilterAction::Allow => {
-                    address_verdict.may_need_names = true;
-                    is_open |= covers_outside(to) && rule.options.http.is_none();
-                }
-                _ => {}
+                _ => is_open |= rule.action == FilterAction::Allow,
             }
         }
 
-        let reaches_outside = is_open || address_verdict.closed_by.is_none() && self.set.default != DefaultPolicy::Deny;
-        address_verdict.lookup = match reaches_outside {
-            true if is_named => LookupVerdict::Watched,
-            true => LookupVerdict::Open,
-            false if has_allowed_domains => LookupVerdict::Refused(None),
-            false => LookupVerdict::Unconcerned,
-        };
-        address_verdict
+        if !is_open && self.set.default == DefaultPolicy::Deny {
+            LookupVerdict::Refused(None)
+        } else if is_named {
+            LookupVerdict::Watched
+        } else {
+            LookupVerdict::Open
+        }
     }
+}
+
+fn allows_connections(rule: &FilterRule) -> bool {
+    rule.action == FilterAction::Allow && rule.options.http.is_none()
 }
 
 pub(super) fn refuses_all(rule: &FilterRule) -> bool {
@@ -213,21 +172,8 @@ pub(super) fn refuses_all(rule: &FilterRule) -> bool {
 }
 
 /// Whether a selector has the whole outside, of one family at least.
-pub(super) fn covers_outside(end: &Selector) -> bool {
+fn covers_outside(end: &Selector) -> bool {
     matches!(end, Selector::Any) || matches!(end, Selector::Prefix(prefix) if prefix.is_default_route())
-}
-
-/// Whether a client may know a destination by a name of the outside. Containers, services and devices have the overlay's.
-fn may_have_outside_name(end: &Selector) -> bool {
-    match end {
-        Selector::Any | Selector::Prefix(_) | Selector::Host(_) => true,
-        Selector::Label { key, .. } => key == PROXY_LABEL_KEY,
-        Selector::Network(_)
-        | Selector::Service(_)
-        | Selector::Device(_)
-        | Selector::Domain(_)
-        | Selector::Published => false,
-    }
 }
 
 #[cfg(test)]

@@ -12,13 +12,13 @@ use overlay_routing::address_labels::AddressLabels;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind, RecordedFlow};
-use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, Selector, project};
+use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, Selector};
 
 use super::bits::RuleBits;
 use super::devices::DeviceFlow;
 use super::learned_names::FlowAge;
 use super::matcher::EndRules;
-use super::queries::{LookupVerdict, UNNAMED, covers_outside, query_rules, refuses_all};
+use super::queries::{LookupVerdict, query_rules};
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, HostResolver};
 
 /// The keys of the labels that stand for names. No real key has a colon.
@@ -149,7 +149,7 @@ impl RecordedFilter {
     #[must_use]
     pub fn judge_lookup(&self, from: &FilteredEnd<'_>, name: &str) -> LookupVerdict {
         if !self.policy.judges_queries() {
-            return LookupVerdict::Unconcerned;
+            return LookupVerdict::Open;
         }
 
         let named = |network| RuleBits::from_unsorted(self.named_rules(from.end, network, FlowEnd::Source));
@@ -158,46 +158,6 @@ impl RecordedFilter {
             .iter()
             .map(|(address, named)| (*address, self.policy.matcher.sources.lookup(*address, named, &from.uncertain)));
         self.policy.judge_names(&Vec::from_iter(of_siblings.chain([(from.address, self.source(from))])), &[name])
-    }
-
-    /// Warns of the containers that are confined, but may still send any query out. Each warning names the line that closes DNS.
-    #[must_use]
-    pub fn open_dns_warnings(&self) -> Vec<String> {
-        let rules = self.policy.rules();
-        let is_closed = self.policy.default_policy() == DefaultPolicy::Deny;
-        let confines = |rule: &&FilterRule| {
-            refuses_all(rule) && covers_outside(&rule.to) || is_closed && matches!(rule.to, Selector::Domain(_))
-        };
-        let mut sources = Vec::from_iter(rules.iter().filter(confines).map(|rule| &rule.from));
-        sources.extend(is_closed.then_some(&Selector::Any));
-        sources.sort_by_cached_key(ToString::to_string);
-        sources.dedup();
-
-        let warning = |source: &Selector| {
-            let end = container_of(source)?;
-            let end = self.end(&end, FlowEnd::Source, Prefix::host(end.address), None);
-            let is_own = |rule: &&FilterRule| {
-                rule.action == FilterAction::Allow && [source, &Selector::Any].contains(&&rule.from)
-            };
-            let position = match self.judge_lookup(&end, UNNAMED) {
-                LookupVerdict::Unconcerned => "at the end".to_owned(),
-                // One that may reach the outside, and has no domains, is not meant to be confined to any names.
-                LookupVerdict::Open
-                    if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) =>
-                {
-                    let opening = rules.iter().position(|rule| is_own(&rule) && covers_outside(&rule.to));
-                    opening.map_or("after its domains".to_owned(), |it| {
-                        format!("after its domains and before rule {}", it + 1)
-                    })
-                }
-                _ => return None,
-            };
-            let who = if *source == Selector::Any { "containers".to_owned() } else { source.to_string() };
-            Some(format!(
-                "{who} can still send data out in DNS queries; `deny any from {source} to domain:*` {position} closes that"
-            ))
-        };
-        sources.into_iter().filter_map(warning).collect()
     }
 
     fn source<'a>(&'a self, from: &'a FilteredEnd<'_>) -> EndRules<'a> {
@@ -242,23 +202,4 @@ fn as_label(selector: &Selector) -> Selector {
         other => return other.clone(),
     };
     Selector::Label { key: format!("{kind}{name}"), value: String::new() }
-}
-
-/// A container that a selector matches, and as few others as possible do.
-fn container_of(selector: &Selector) -> Option<RecordedEnd> {
-    let mut end = RecordedEnd::at(RecordedEndKind::Container, IpAddr::from([0; 4]));
-    match selector {
-        Selector::Any => {}
-        Selector::Prefix(prefix) => end.address = prefix.addr(),
-        Selector::Label { key, value } => {
-            let project = project::named_by(selector);
-            end.labels.extend(project.map(|(name, _)| (project::KEY.to_owned(), name.to_owned())));
-            end.labels.insert(key.clone(), value.clone());
-        }
-        Selector::Host(name) => end.host.clone_from(name),
-        Selector::Network(name) => end.network.clone_from(name),
-        Selector::Service(name) => end.services.push(name.clone()),
-        Selector::Device(_) | Selector::Domain(_) | Selector::Published => return None,
-    }
-    Some(end)
 }

@@ -195,10 +195,10 @@ fn container_that_may_reach_only_some_domains_gets_no_other_answers() {
     assert_eq!(host.lookup(&WEB, "api.shop.test"), LookupVerdict::Watched);
     // Only its IPv4 address has the label.
     assert_eq!(host.lookup(&WEB, "secret.evil.test"), LookupVerdict::Refused(None));
-    assert_eq!(host.lookup(&[BATCH], "secret.evil.test"), LookupVerdict::Unconcerned);
+    assert_eq!(host.lookup(&[BATCH], "secret.evil.test"), LookupVerdict::Refused(None));
 
     for (rules, expected) in [
-        ("default deny", LookupVerdict::Unconcerned),
+        ("default deny", LookupVerdict::Refused(None)),
         ("deny any from any to domain:*", LookupVerdict::Refused(Some(0))),
         ("allow tcp/443 from any to domain:a.test", LookupVerdict::Open),
         ("allow tcp/443 from any to domain:a.test\nreject any from role=web to any", LookupVerdict::Refused(Some(1))),

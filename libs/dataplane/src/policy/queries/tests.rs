@@ -1,7 +1,6 @@
 //! The decision on a query.
 
 use super::*;
-use crate::policy::RecordedFilter;
 use crate::testing::{identities, ip, policy_with};
 
 const AGENT: [&str; 2] = ["10.42.1.5", "fd42:0:0:1::5"];
@@ -22,51 +21,39 @@ fn query(name: &str) -> NameQuery<'_> {
 }
 
 #[test]
-fn container_that_can_reach_nothing_by_an_outside_name_gets_no_answers() {
+fn closed_outside_leaves_only_the_names_that_a_rule_allows() {
     let database = "allow tcp/5432 from role=agent to role=db\n";
-    for (rules, is_refused) in [
-        (&[DOMAIN, CLOSED][..], true),
-        (&[CLOSED], true),
-        (&[database, CLOSED], true),
-        (&[DOMAIN, ROUTES], true),
-        (&[ROUTES], true),
-        (&[DOMAIN, LAN, CLOSED], true),
-        (&[LAN, CLOSED, "deny any from any to domain:*"], true),
-        // These leave lookups open.
-        (&["default deny"], false),
-        (&[DOMAIN, CLOCK, CLOSED], false),
-        (&[LAN, CLOSED], false),
-        (&["allow tcp/443 from any to proxy=edge\n", CLOSED], false),
-        (&[DOMAIN, LAN, ROUTES], false),
-        (&[DOMAIN, "deny any from role=agent to 0.0.0.0/0"], false),
-        (&["deny any from role=other to any"], false),
-    ] {
-        let found = verdict(&rules.concat(), query("secret.test"));
-        assert_eq!(matches!(found, QueryVerdict::Refuse(_)), is_refused, "{rules:?}: {found:?}");
+    let (host, proxy) = ("allow any from role=agent to host:h2\n", "allow tcp/443 from any to proxy=edge\n");
+    for closing in [CLOSED, ROUTES, "reject any from any to any\n", "default deny\n"] {
+        let is_refused = |rules: &[&str], name| {
+            matches!(verdict(&[&rules.concat(), closing].concat(), query(name)), QueryVerdict::Refuse(_))
+        };
+        for rule in ["", database, LAN, host, proxy, "allow any from role=other to any\n"] {
+            assert!(is_refused(&[rule], "a.test"), "{rule}{closing}");
+            assert!(is_refused(&[rule, DOMAIN], "secret.test"), "{rule}{closing}");
+            assert!(!is_refused(&[rule, DOMAIN], "a.test"), "{rule}{closing}");
+            assert!(!is_refused(&[rule, CLOCK], "secret.test"), "{rule}{closing}");
+        }
+    }
+
+    for open in ["", DOMAIN, "deny any from role=agent to 0.0.0.0/0", "deny any from role=other to any"] {
+        assert_eq!(verdict(open, query("secret.test")), QueryVerdict::Forward, "{open}");
     }
 }
 
 #[test]
-fn check_names_a_line_that_closes_dns_wherever_a_confined_container_keeps_it() {
-    let warnings = |rules: &str| RecordedFilter::new(&rules.parse().unwrap()).open_dns_warnings();
-    for (rules, line, index) in [
-        (vec!["default deny\n"], "deny any from any to domain:*\n", 1),
-        (vec![LAN, CLOSED], "deny any from role=agent to domain:*\n", 2),
-        (vec![DOMAIN, CLOCK, CLOSED], "deny any from role=agent to domain:*\n", 1),
-    ] {
-        let [warning] = &warnings(&rules.concat())[..] else { panic!("{rules:?}") };
-        assert!(warning.contains(&format!("`{}`", line.trim())), "{warning}");
-        assert_eq!(warning.contains("before rule 2"), rules.contains(&CLOCK), "{warning}");
+fn rule_for_the_outside_of_another_family_opens_no_name() {
+    let policy = policy_with("allow any from any to ::/0\ndefault deny", identities(&[]));
+    let verdicts = AGENT.map(|address| policy.judge_lookup(&[ip(address)], "a.test"));
+    assert_eq!(verdicts, [LookupVerdict::Refused(None), LookupVerdict::Open]);
+}
 
-        let closed = [&rules[..index], &[line], &rules[index..]].concat().concat();
-        assert_eq!(policy_with(&closed, identities(&[])).warnings(), []);
-        assert!(
-            matches!(verdict(&closed, query("secret.test")), QueryVerdict::Refuse(_)) && warnings(&closed).is_empty()
-        );
-    }
-    for rules in [[DOMAIN, CLOSED], [CLOCK, CLOSED], [DOMAIN, "default members"], [CLOSED, ""]] {
-        assert_eq!(warnings(&rules.concat()), [""; 0], "{rules:?}");
-    }
+#[test]
+fn default_deny_has_dockers_queries_judged_and_leaves_hosts_and_devices_alone() {
+    let policy = policy_with("default deny", identities(&[]));
+    assert!(policy.judges_queries() && policy.judges_queries_of(ip(AGENT[0])));
+    assert_eq!(policy.judge_query(&query("a.test")), QueryVerdict::Forward);
+    assert!(!policy_with(CLOCK, identities(&[])).judges_queries());
 }
 
 #[test]
