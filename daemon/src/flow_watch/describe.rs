@@ -5,9 +5,9 @@ use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use overlay_dataplane::history::{BaselineFilters, DescribeOutcome, FlowDescription};
+use overlay_dataplane::history::{BaselineFilters, DescribeOutcome, FlowDescription, MAX_IDLE, describe_caller};
 use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::policy::{LabelUse, LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
 use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables};
@@ -19,7 +19,10 @@ use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 use overlay_wire::policy::recorded::{EndAttribute, RecordedEnd, RecordedEndKind};
 
 use super::naming::FlowNamer;
-use crate::discovery::names::{LookupEvent, container_addresses};
+use crate::discovery::names::{LookupEvent, RelayedQueries, container_addresses, relayed};
+
+/// The time after a query in which Docker's resolver may forward it: it gives each of three servers four seconds.
+const FORWARDING_TIME: Duration = Duration::from_secs(15);
 
 /// The services that have an instance at each address.
 pub(super) type ServicesByAddress = HashMap<IpAddr, Vec<String>>;
@@ -31,6 +34,7 @@ pub(super) struct FlowDescriber<'a> {
     pub(super) naming: FlowNamer<'a>,
     /// The host's DNS servers.
     pub(super) resolvers: &'a [SocketAddr],
+    pub(super) relayed: &'a RelayedQueries,
     pub(super) docker_containers: LazyCell<HashSet<IpAddr>, &'a dyn Fn() -> HashSet<IpAddr>>,
     pub(super) own_name: &'a str,
     /// The host's addresses outside the overlay.
@@ -50,14 +54,17 @@ impl FlowDescriber<'_> {
     pub(super) fn describe_call(&self, tuple: &FlowTuple, called: IpAddr, age: FlowAge) -> DescribeOutcome {
         let answers = self.tables.policy.learned_about(tuple.src, called);
         let is_expired = answers.are_expired && age == FlowAge::New && self.tables.is_public(called);
-        let circumstance = self.resolver(tuple).or(is_expired.then_some(EndAttribute::Expired));
+        let circumstance = self.resolver(tuple, age).or(is_expired.then_some(EndAttribute::Expired));
 
         let mut refused_by = None;
         if let Some(shadow) = self.shadow {
             let (ends, labels) = self.tables.classes_of(tuple, |it| self.is_own(it));
             let decision = shadow.foresee(tuple, ends, labels, is_expired);
-            let leaves_names = || shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED) == LookupVerdict::Open;
+            let leaves_names =
+                || shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED) == LookupVerdict::Open;
             if decision.allows() || circumstance == Some(EndAttribute::HostResolver) && !leaves_names() {
+                return DescribeOutcome::Exempt;
+            } else if self.is_to_api(tuple) && matches!(decision.by, DecidedBy::Default(_)) {
                 return DescribeOutcome::Exempt;
             } else if decision.missing().is_some() {
                 return DescribeOutcome::Unknown;
@@ -71,15 +78,31 @@ impl FlowDescriber<'_> {
         })
     }
 
-    /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a placeholder otherwise.
+    /// Describes a call to a published port from this host's containers or another engine's, under its real sender. The packet path sees
+    /// only the address that stands in for them.
     pub(super) fn describe_masked(&self, flow: &ports::KernelFlow) -> Option<(DescribeOutcome, FlowTuple)> {
-        let shadow = self
-            .shadow
-            .filter(|it| it.is_snat_address(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
+        let is_masked = self.tables.policy.is_snat_address(flow.seen_as) && flow.from != flow.seen_as;
+        let is_to_port = flow.to != flow.answers && self.tables.is_own_container(flow.answers.ip());
+        if !is_masked || !is_to_port || !is_working(flow) {
+            return None;
+        }
+
         let masked = to_port(flow.seen_as, flow.answers.ip(), flow.protocol, flow.answers.port());
-        let refusal = shadow.predict_masked(&masked, flow.from)?;
+        let mut refused_by = None;
+        if let Some(shadow) = self.shadow {
+            refused_by = rule_of(shadow.predict_masked(&masked, flow.from)?);
+        }
         let tuple = FlowTuple { src: flow.from, ..masked };
-        Some((self.description(&tuple, |description| description.refused_by = rule_of(refusal)), tuple))
+        let described = self.description(&tuple, |description| {
+            description.ends[0].circumstance = Some(EndAttribute::Visitor);
+            (description.defaults, description.refused_by) = ([true, true, false], refused_by);
+        });
+        Some((described, tuple))
+    }
+
+    /// The calls that the policy judges while they are led to a service or a proxy, and that no packet shows.
+    pub(super) fn hidden_calls(&self) -> HashSet<FlowTuple> {
+        self.naming.shared.translator.hidden_calls(self.tables, &self.naming.services, MAX_IDLE, Instant::now())
     }
 
     /// Describes a query as a flow to its name. The protocol is that of a rule which would only let the name resolve.
@@ -106,13 +129,27 @@ impl FlowDescriber<'_> {
         ))
     }
 
-    /// Says whether a flow is a query of Docker's resolver, or may be one.
-    fn resolver(&self, tuple: &FlowTuple) -> Option<EndAttribute> {
+    /// Says who has sent a Docker container's DNS query: Docker's resolver, or the container's own program.
+    fn resolver(&self, tuple: &FlowTuple, age: FlowAge) -> Option<EndAttribute> {
         let is_query = tuple.dst_port == NAMES_PORT && [UDP, TCP].contains(&tuple.protocol);
-        (is_query && self.docker_containers.contains(&tuple.src)).then(|| {
-            let is_of_host = self.resolvers.iter().any(|server| server.ip() == tuple.dst);
-            if is_of_host { EndAttribute::HostResolver } else { EndAttribute::OwnResolver }
-        })
+        if !is_query || !self.docker_containers.contains(&tuple.src) {
+            return None;
+        }
+
+        // A flow in a table may have begun minutes ago.
+        let within = if age == FlowAge::New { FORWARDING_TIME } else { relayed::MEMORY };
+        if !self.relayed.may_have_asked(&self.container_addresses(tuple.src), within, Instant::now()) {
+            return Some(EndAttribute::DirectQuery);
+        }
+        let is_of_host = self.resolvers.iter().any(|server| server.ip() == tuple.dst);
+        Some(if is_of_host { EndAttribute::HostResolver } else { EndAttribute::OwnResolver })
+    }
+
+    /// Whether a container calls its own host's HTTP API, which is open under every default.
+    fn is_to_api(&self, tuple: &FlowTuple) -> bool {
+        (tuple.protocol, tuple.dst_port) == (TCP, SERVICES_PORT)
+            && self.tables.local.host.contains(&tuple.dst)
+            && self.own_labels.known.contains_key(&tuple.src)
     }
 
     fn container_addresses(&self, address: IpAddr) -> Vec<IpAddr> {
@@ -123,8 +160,7 @@ impl FlowDescriber<'_> {
         let others = self.container_addresses(address).into_iter().filter(|other| *other != address);
         let mut siblings = Vec::from_iter(others.map(|other| (other, self.naming.zone.network_of(other).to_owned())));
         siblings.sort_by(|one, other| one.1.cmp(&other.1));
-        let circumstance = self.tables.policy.is_snat_address(address).then_some(EndAttribute::StandIn);
-        Some(RecordedEnd { siblings, circumstance, ..self.end(address)? })
+        Some(RecordedEnd { siblings, ..self.end(address)? })
     }
 
     /// Describes a flow's ends and defaults. `complete` adds the rest.
@@ -141,10 +177,15 @@ impl FlowDescriber<'_> {
                 end.weak_labels.extend(&std::mem::take(&mut end.labels));
             }
         }
-        let [open, members, deny] = &mut defaults;
-        if *deny && matches!(from.role, RecordedEndKind::Machine | RecordedEndKind::Server) {
-            from.role = RecordedEndKind::Anyone;
+        if from.role != RecordedEndKind::Host && self.baseline.is_visit(self.tables, tuple, |it| self.is_own(it)) {
+            from.circumstance = Some(EndAttribute::Visitor);
         }
+        describe_caller(self.tables, tuple, |it| self.is_own(it), &mut from);
+
+        if self.is_to_api(tuple) {
+            defaults = [true; 3];
+        }
+        let [open, members, _] = &mut defaults;
         // Under these defaults, the daemon adds the rules that a proxy needs.
         if self.tables.proxies.contains(&tuple.src) && self.tables.decide_again(tuple).allows() {
             (*open, *members) = (true, true);
@@ -199,12 +240,17 @@ impl FlowDescriber<'_> {
         Some(end)
     }
 
-    /// The tuple that rules see of a flow in the kernel's table, if it runs between this host and one of its containers.
+    /// The tuple that rules see of a working flow in the kernel's table, if it runs between this host and one of its containers.
     pub(super) fn host_container_tuple(&self, flow: &ports::KernelFlow) -> Option<FlowTuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
         let is_for_daemon =
             self.tables.local.host.contains(&flow.to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&flow.to.port());
-        let (src, to) = if is_container(flow.from) && self.is_own(flow.answers.ip()) && !is_for_daemon {
+        let (src, to) = if !is_working(flow) {
+            return None;
+        } else if is_for_daemon && flow.to.port() == SERVICES_PORT && is_container(flow.from) {
+            // The daemon listens at another port.
+            (flow.from, flow.to)
+        } else if is_container(flow.from) && self.is_own(flow.answers.ip()) && !is_for_daemon {
             (flow.from, flow.answers)
         } else if is_container(flow.from)
             && self.is_own(flow.to.ip())
@@ -220,6 +266,11 @@ impl FlowDescriber<'_> {
         };
         Some(to_port(src, to.ip(), flow.protocol, to.port()))
     }
+}
+
+/// Whether a flow of the kernel's table was answered, or may be one-way datagrams. The table has no flow that the policy has refused.
+fn is_working(flow: &ports::KernelFlow) -> bool {
+    flow.has_reply || flow.protocol == UDP && flow.to.port() != NAMES_PORT
 }
 
 pub(super) fn to_port(src: IpAddr, dst: IpAddr, protocol: u8, dst_port: u16) -> FlowTuple {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use overlay_config::Config;
@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::ProcessState;
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
-use crate::discovery::names::{DnsUpstreams, NameState};
+use crate::discovery::names::{DnsUpstreams, NameState, RelayedQueries};
 use crate::discovery::services::{self, ServiceRegistry, ServiceState};
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
@@ -152,6 +152,7 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
             counters: Arc::default(),
             upstreams: Arc::new(upstreams),
             lookups: Arc::default(),
+            relayed: Arc::new(RelayedQueries::new(Instant::now())),
             served_at: Default::default(),
         }),
         director: Arc::new(DirectorHandle { changes, underlay_changed: Arc::default() }),

@@ -341,6 +341,7 @@ fn serve_names(
         counters: Arc::clone(&parts.name_state.counters),
         upstreams: Arc::clone(&parts.name_state.upstreams),
         lookups: Arc::clone(&parts.name_state.lookups),
+        relayed: Arc::clone(&parts.name_state.relayed),
         addresses: parts.host_info.addresses.clone(),
         internal_clients: InternalClients {
             gossip_view: parts.gossip_view.clone(),

@@ -32,7 +32,7 @@ pub enum RecordedEndKind {
     Machine,
     /// A server at a public address.
     Server,
-    /// All clients of a published port, or all servers that a proxy may need.
+    /// The clients of a published port that have public addresses, or all servers that a proxy may need.
     Anyone,
     /// A name that was only looked up.
     Name,
@@ -51,7 +51,7 @@ pub struct RecordedEnd {
     /// The member that owns the address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub host: String,
-    /// A container's network.
+    /// A container's network. For a caller from outside the cluster, the prefix that a rule for many like it may name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
     /// Its labels that can allow a flow.
@@ -105,8 +105,12 @@ pub enum EndAttribute {
     HostResolver,
     /// It is another DNS server that a Docker container has asked, as when it is named in `dns:`.
     OwnResolver,
-    /// It stands in for containers that call a published port.
+    /// It is a DNS server that a program in a Docker container has asked itself, as a DNS forwarder does.
+    DirectQuery,
+    /// It stands in for containers that call a published port, and that were not recorded. Only release 0.6.0 writes it.
     StandIn,
+    /// It calls a published port.
+    Visitor,
     /// An attribute from a later release.
     #[serde(other)]
     Other,
@@ -150,7 +154,7 @@ impl RecordedEnd {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordedOutcome {
-    /// It passed, and was answered.
+    /// It passed, and was answered or needed no answer.
     Answered,
     /// A check, a proxy or a device is set up to make it, whether or not it has.
     Needed,

@@ -10,7 +10,8 @@ use overlay_dataplane::policy::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED}
 use overlay_forwarder::shared::ForwarderState;
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::{
-    DnsQuestion, DnsTransport, DnsZone, QueryClient, QueryOutcome, answer_from_other_networks, failure, question, relayed_for,
+    DnsQuestion, DnsTransport, DnsZone, QueryClient, QueryOutcome, answer_from_other_networks, failure, question,
+    relayed_for,
 };
 use overlay_wire::dns_relay::{DnsRelayAction, PlainQuery};
 use overlay_wire::policy::domain;
@@ -109,7 +110,8 @@ impl ExternalResolver {
                 counters.refused.fetch_add(1, Relaxed);
                 let refusal = refusal_text(&shared.snapshot.load().tables.policy, place);
                 // No rule gives an internal network a way out.
-                let line = allowing_line(&internal_clients.plumbing, "any", *client, &noted.name).filter(|_| may_forward);
+                let line =
+                    allowing_line(&internal_clients.plumbing, "any", *client, &noted.name).filter(|_| may_forward);
                 noted.refused_by = Some(with_advice(refusal, line.as_deref(), place));
                 self.parts.lookups.note(noted);
                 // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.

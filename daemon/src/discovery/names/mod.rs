@@ -12,6 +12,7 @@ mod limit;
 mod lookups;
 mod moves;
 mod own_lookups;
+pub(crate) mod relayed;
 mod server;
 mod sockets;
 mod state;
@@ -38,6 +39,7 @@ pub(crate) use internal_clients::InternalClients;
 pub(crate) use lookups::{DnsQueryEventQueue, LookupEvent};
 pub(crate) use moves::MoveReporter;
 pub(crate) use own_lookups::OwnLookups;
+pub(crate) use relayed::RelayedQueries;
 pub(crate) use state::NameState;
 pub(crate) use upstream::{ClusterDns, DnsUpstreams};
 pub(crate) use warm_up::is_warmed_up;
@@ -64,6 +66,7 @@ pub(crate) struct NameParts {
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
     pub(crate) lookups: Arc<DnsQueryEventQueue>,
+    pub(crate) relayed: Arc<RelayedQueries>,
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
     /// Clients whose queries are never forwarded.

@@ -140,6 +140,11 @@ impl DnsServerState {
     /// Answers a query from the zone, or says why it cannot.
     fn classify(&self, query: &[u8], client: IpAddr, transport: DnsTransport) -> QueryAction {
         let requester = QueryClient { address: client, transport };
+        let relayed = relayed_for(&self.parts.zone.load(), query, client);
+        if let Some(container) = relayed {
+            self.parts.relayed.note(container, Instant::now());
+        }
+
         match answer(&self.parts.zone.load(), query, requester, self.rotation.draw()) {
             QueryOutcome::Denial(_) if !self.warm_up.is_over() => QueryAction::Wait,
             QueryOutcome::Reply(mut response) | QueryOutcome::Denial(mut response) => {
@@ -148,8 +153,7 @@ impl DnsServerState {
                 // The zone refuses some queries, such as those of another class. The Docker plugin would then ask Docker's
                 // resolver, which sends the name out of the host. For a confined container, that would evade the policy.
                 if response_code(&response) == Some(REFUSED)
-                    && let Some(container) = relayed_for(&self.parts.zone.load(), query, client)
-                    && self.external.is_confined(container)
+                    && relayed.is_some_and(|container| self.external.is_confined(container))
                 {
                     DnsRelayAction::PassOn.emit(&mut response);
                 }

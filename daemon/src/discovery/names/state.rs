@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use overlay_services::DnsZone;
 
-use crate::discovery::names::{DnsQueryEventQueue, DnsUpstreams, NameCounters};
+use crate::discovery::names::{DnsQueryEventQueue, DnsUpstreams, NameCounters, RelayedQueries};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
@@ -15,6 +15,7 @@ pub(crate) struct NameState {
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
     pub(crate) lookups: Arc<DnsQueryEventQueue>,
+    pub(crate) relayed: Arc<RelayedQueries>,
     /// The addresses that the server answers at, once it listens.
     pub(crate) served_at: OnceLock<Vec<IpAddr>>,
 }

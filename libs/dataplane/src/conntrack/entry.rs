@@ -182,6 +182,16 @@ impl FlowEntry {
             && self.original.source() == source
     }
 
+    /// Whether the other end has agreed to a connection, or has sent no error about a flow's UDP datagrams.
+    pub(super) fn is_accepted(&self) -> bool {
+        match &self.track {
+            _ if self.assured => true,
+            ProtocolState::Tcp(track) => track.has_server_agreed(),
+            ProtocolState::Udp => self.icmp_errors == 0,
+            ProtocolState::Echo | ProtocolState::Other | ProtocolState::Sctp(_) => false,
+        }
+    }
+
     /// Counts an ICMP error that quotes this flow.
     pub(crate) fn count_icmp_error(&mut self, now: Tick) -> Result<(), DropReason> {
         if now.wrapping_sub(self.icmp_window_start) >= TICKS_PER_SECOND {

@@ -39,6 +39,8 @@ pub struct FlowSnapshot {
     pub is_in_kernel: bool,
     /// Whether the other end has answered, and not only with a reset.
     pub is_answered: bool,
+    /// The same, or the other end has at least agreed to a connection that was never completed, or has not refused UDP datagrams.
+    pub is_accepted: bool,
 }
 
 /// A filter for flows; fields that are `None` match everything.
@@ -116,6 +118,7 @@ fn snapshot(entry: &FlowEntry, slot: Option<&FlowSlot>, now: Tick) -> FlowSnapsh
         peer: peer_of(entry),
         is_in_kernel: slot.is_some_and(FlowSlot::is_started),
         is_answered: entry.assured,
+        is_accepted: entry.is_accepted(),
     }
 }
 

@@ -179,6 +179,11 @@ impl TcpTrack {
         }
     }
 
+    /// Whether the server has answered the SYN with its own, whatever the client did then.
+    pub(crate) fn has_server_agreed(&self) -> bool {
+        self.sides[1].max_window != 0
+    }
+
     /// The sequence number that follows all that the server has sent.
     pub(crate) fn server_end(&self) -> u32 {
         self.sides[1].end

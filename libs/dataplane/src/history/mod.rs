@@ -8,6 +8,7 @@
 //!   that only pass because a policy is on audit. [`try_policies`] shows them to other network policies.
 
 mod audit;
+mod callers;
 mod dry_run;
 mod ends;
 mod interleave;
@@ -28,10 +29,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
+pub use callers::describe_caller;
 pub use dry_run::{ChangeEffect, DryRunFinding, NodeDryRun, try_policies};
 pub use ends::{HistoryEnd, PodProfile, describe_traffic};
 pub use naming::{HostRecording, selector_of_container};
-pub use recording::{ActiveRecording, BaselineFilters, DescribeOutcome, FlowDescription, SCAN_INTERVAL};
+pub use recording::{ActiveRecording, BaselineFilters, DescribeOutcome, FlowDescription, MAX_IDLE, SCAN_INTERVAL};
 pub use replay::{ReplayReport, ReplayedFlows, findings, replay, replay_all};
 pub use store::{RememberedFlow, WINDOW};
 pub use suggest::{PolicySuggestion, SuggestionContext, SuggestionScope, suggest, suggest_in};

@@ -9,13 +9,14 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
+use overlay_wire::packet::protocol::UDP;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::policy::recorded::{
-    EndAttribute, RecordedEnd, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
+    EndAttribute, RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
 };
 
 use super::table::{FlowTable, RowLookup};
-use crate::conntrack::Conntrack;
+use crate::conntrack::{Conntrack, FlowSnapshot};
 use crate::end::EndClass;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
@@ -38,10 +39,12 @@ const MAX_PENDING: usize = 8192;
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// The time that a new shadow policy may need to be compiled.
 const SHADOW_START: Duration = Duration::from_secs(2);
+/// The port of DNS.
+const DNS_PORT: u16 = 53;
 /// The numbers of the addresses that a host reserves in its prefix.
 const HOST_ADDRESSES: [u128; 3] = [1, 2, 3];
 /// A flow that has been silent for longer may have outlived its container.
-const MAX_IDLE: Duration = Duration::from_secs(30);
+pub const MAX_IDLE: Duration = Duration::from_secs(30);
 
 /// A flow with its ends as selectors see them.
 #[derive(Clone, Debug)]
@@ -76,6 +79,15 @@ impl BaselineFilters {
     #[must_use]
     pub fn of(tables: &PacketTables) -> Self {
         Self(DefaultPolicy::ALL.map(|default| tables.policy.without_rules(default)))
+    }
+
+    pub(super) fn under(&self, default: DefaultPolicy) -> &CompiledPolicy {
+        let [open, members, deny] = &self.0;
+        match default {
+            DefaultPolicy::Open => open,
+            DefaultPolicy::Members => members,
+            DefaultPolicy::Deny => deny,
+        }
     }
 
     /// Whether a flow passes under each default, and whether labels count for it; `None` if no rule applies to it.
@@ -162,6 +174,13 @@ fn kind_of(tuple: &FlowTuple) -> FlowTuple {
     FlowTuple { src_port: 0, ..*tuple }
 }
 
+/// Whether a flow may be all that its source wants without an answer: one-way datagrams such as syslog, or a probe that only waits for
+/// the server to agree, as the mesh sends before it lets a client use a service. A DNS query always needs its answer.
+fn may_need_no_answer(flow: &FlowSnapshot) -> bool {
+    let is_one_way = flow.age >= ANSWER_TIME && flow.tuple.dst_port != DNS_PORT;
+    flow.is_accepted && (flow.tuple.protocol != UDP || is_one_way)
+}
+
 impl ActiveRecording {
     /// Continues a saved recording, or begins one that has only its times.
     #[must_use]
@@ -213,7 +232,7 @@ impl ActiveRecording {
         }
     }
 
-    /// Records the answered flows of the table, and then the flow events that have had no answer.
+    /// Records the working flows of the table, and then the flow events that have had no answer.
     pub fn scan(
         &mut self,
         conntrack: &Conntrack,
@@ -228,12 +247,20 @@ impl ActiveRecording {
         conntrack.visit_flows(now, |flow| {
             let is_judged = watched.is_some_and(|time| flow.age + SHADOW_START < time || flow.idle > time)
                 && !self.pending.contains_key(&(kind_of(&flow.tuple), false));
-            if is_judged || !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
+            let may_work = flow.is_answered || may_need_no_answer(flow);
+            if is_judged || !may_work || flow.idle > MAX_IDLE || !seen.insert((kind_of(&flow.tuple), flow.is_answered))
+            {
                 return;
             }
+            let described = describe(&flow.tuple);
+            // Anybody can forge the source of a flow that was not completed, and scanners send them all the time.
+            if !flow.is_answered && described.is_from_internet() {
+                return;
+            }
+
             let pending = self.pending.remove(&(kind_of(&flow.tuple), false));
             let (earlier, count) = pending.map_or((DescribeOutcome::Unknown, 0), |it| (it.described, it.count));
-            match describe(&flow.tuple).or(earlier) {
+            match described.or(earlier) {
                 DescribeOutcome::Known(description) => {
                     self.record(&description, &flow.tuple, (RecordedOutcome::Answered, count), unix_now)
                 }
@@ -302,14 +329,23 @@ impl ActiveRecording {
 }
 
 impl DescribeOutcome {
+    fn is_from_internet(&self) -> bool {
+        let Self::Known(description) = self else { return false };
+        matches!(description.ends[0].role, RecordedEndKind::Anyone | RecordedEndKind::Server)
+    }
+
     /// Chooses between this description and an earlier one. A container that is starting or stopping may lack its services.
     fn or(self, earlier: Self) -> Self {
         let detail =
             |it: &FlowDescription| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
-            // Only a flow event can tell that the flow was opened too late.
-            (_, Self::Known(before)) if before.ends[1].circumstance == Some(EndAttribute::Expired) => earlier,
+            // Only a flow event can tell that the flow was opened too late, or that Docker's resolver was idle then.
+            (_, Self::Known(before))
+                if matches!(before.ends[1].circumstance, Some(EndAttribute::Expired | EndAttribute::DirectQuery)) =>
+            {
+                earlier
+            }
             (Self::Known(now), Self::Known(before)) if detail(now) < detail(before) => earlier,
             _ => self,
         }

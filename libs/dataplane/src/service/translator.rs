@@ -4,6 +4,7 @@
 //! client's (SNAT). A *ticket* is an address that stands for the mesh proxy's right to act for one client.
 
 mod detour;
+mod judged;
 mod mesh;
 mod persist;
 

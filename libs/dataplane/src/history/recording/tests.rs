@@ -5,7 +5,7 @@ use overlay_wire::policy::recorded::RecordedEndKind;
 
 use crate::history::{HostRecording, replay_all};
 use crate::policy::FLOW_EVENT_DELAY;
-use crate::testing::{SYN, World, ip, segment};
+use crate::testing::{ACK, H2, RST, SYN, World, icmp, ip, segment, udp};
 
 fn describe(tuple: &FlowTuple) -> DescribeOutcome {
     let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(RecordedEndKind::Machine, address));
@@ -49,6 +49,37 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
         [(22, RecordedOutcome::Refused, 1), (80, RecordedOutcome::Answered, 2), (81, RecordedOutcome::Unanswered, 1)]
     );
     assert_eq!(ActiveRecording::resume(recording.recorded().clone()).recorded(), recording.recorded());
+}
+
+#[test]
+fn flow_that_needs_no_answer_works_unless_it_is_refused_or_may_be_forged() {
+    let ([here, there], mut world) = (["10.42.1.5", "10.42.2.5"], World::new("default open"));
+    for port in [53, 514, 515] {
+        let _ = world.out(&mut udp(here, 1000, there, port, 1));
+    }
+    let _ = world.from(H2, &mut icmp(there, here, 3, 3, 0, &udp(here, 1000, there, 515, 1)));
+    let _ = world.out(&mut udp("198.51.100.9", 1000, here, 516, 1));
+    // The probe at port 80 finds a server, and the one at port 81 does not.
+    for (port, answer) in [(80, SYN | ACK), (81, RST | ACK)] {
+        let _ = world.out(&mut segment(here, 1000, there, port, SYN, 1000, 0, 0));
+        let _ = world.from(H2, &mut segment(there, port, here, 1000, answer, 5000, 1001, 0));
+        let _ = world.out(&mut segment(here, 1000, there, port, RST, 1001, 0, 0));
+    }
+
+    let describe = |tuple: &FlowTuple| {
+        let DescribeOutcome::Known(mut description) = describe(tuple) else { unreachable!() };
+        if !world.tables.in_pool(tuple.src) {
+            description.ends[0].role = RecordedEndKind::Anyone;
+        }
+        DescribeOutcome::Known(description)
+    };
+    let mut recording = ActiveRecording::default();
+    recording.scan(world.engine.conntrack(), describe, world.now + SCAN_INTERVAL, 7);
+
+    let mut working = Vec::from_iter(recording.recorded().flows.iter().map(|it| (it.port, it.fate)));
+    working.sort();
+    assert_eq!(working, [80, 514].map(|port| (port, RecordedOutcome::Answered)));
+    assert_eq!(world.flows().len(), 6, "the control");
 }
 
 #[test]

@@ -282,6 +282,18 @@ fn client_that_the_service_address_hides_is_checked_as_itself() {
 }
 
 #[test]
+fn client_that_an_instance_on_the_host_does_not_see_is_a_hidden_call() {
+    for (backend, is_hidden) in [("10.42.1.1:8080", true), (HERE, false)] {
+        let mut host = Host::new(&[backend], &FrontendOptions::default());
+        host.open((at("10.42.1.5:40000"), at("10.96.0.1:80")));
+
+        let calls = host.translator.hidden_calls(&host.world.tables, &host.services, Duration::MAX, host.world.now);
+        let call = FlowTuple::between(6, at("10.42.1.5:0"), at(backend));
+        assert_eq!(Vec::from_iter(calls), Vec::from_iter(is_hidden.then_some(call)));
+    }
+}
+
+#[test]
 fn hidden_client_keeps_its_ticket_across_a_restart_and_a_take_over() {
     let mut host = Host::meshed("allow tcp/8080 from 10.42.1.5 to any http GET", mesh());
     host.bridged = Some(prefix("10.42.1.0/28"));
