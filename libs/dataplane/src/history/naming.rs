@@ -11,6 +11,8 @@ use overlay_wire::gossip::LabelSet;
 use overlay_wire::policy::recorded::{RecordedEnd, RecordedEndKind, RecordedFlow, RecordingData};
 use overlay_wire::policy::{FilterAction, FilterRule, RuleOptions, RuleProtocol, Selector, domain, project};
 
+use super::callers::around;
+
 /// The keys that usually say what a container is for, the most informative first.
 const ROLE_KEYS: [&str; 7] = ["proxy", "role", "app", "app.kubernetes.io/name", "component", "name", "tier"];
 /// A value with this many hexadecimal digits in a row is taken for an id, which the next container will not have.
@@ -30,6 +32,13 @@ impl HostRecording {
     pub(super) fn flows(&self) -> impl Iterator<Item = (&RecordedFlow, [&RecordedEnd; 2])> {
         let end = |index: u32| self.recorded.ends.get(index as usize);
         self.recorded.flows.iter().filter_map(move |flow| Some((flow, [end(flow.from)?, end(flow.to)?])))
+    }
+
+    /// The prefixes that had a flow's source, and its destination.
+    pub(super) fn spans(&self, flow: &RecordedFlow, ends: [&RecordedEnd; 2]) -> [Prefix; 2] {
+        let is_known = |end: &RecordedEnd| self.recorded.coverage.is_detailed || !end.is_one_of_many();
+        let span = |end: &RecordedEnd| if is_known(end) { Prefix::host(end.address) } else { around(end.address, 0) };
+        flow.between.unwrap_or_else(|| ends.map(span))
     }
 }
 
@@ -64,7 +73,10 @@ impl<'a> SelectorChooser<'a> {
                 vec![Selector::Prefix(Prefix::host(end.address))]
             }
             RecordedEndKind::Device => vec![Selector::Device(end.name.clone())],
-            RecordedEndKind::Anyone => vec![Selector::Any],
+            RecordedEndKind::Anyone => {
+                let range = end.network.parse::<Prefix>().ok().filter(|range| range.len() > 0);
+                vec![range.map_or(Selector::Any, Selector::Prefix)]
+            }
             RecordedEndKind::Name => Vec::new(),
         };
         candidates.into_iter().find(reads_back).map(|selector| selector.to_string())

@@ -143,11 +143,14 @@ impl ReplayVerdict {
 /// Shows the filter the flows of one recording.
 pub(super) struct FlowEvaluator<'a> {
     filter: &'a RecordedFilter,
-    is_detailed: bool,
+    recording: &'a HostRecording,
     /// The containers for which Docker's resolver asks a server that is not the host's.
     with_own_resolver: HashSet<(&'a String, &'a BTreeMap<String, String>)>,
-    ends: HashMap<(u32, FlowEnd, Prefix), FilteredEnd<'a>>,
+    ends: HashMap<EndKey, FilteredEnd<'a>>,
 }
+
+/// An end's place in its recording, its side of a flow, and the prefix that had its address.
+type EndKey = (u32, FlowEnd, Prefix);
 
 impl<'a> FlowEvaluator<'a> {
     pub(super) fn new(filter: &'a RecordedFilter, recording: &'a HostRecording) -> Self {
@@ -162,25 +165,35 @@ impl<'a> FlowEvaluator<'a> {
         let with_names = sources(|to| !to.domains.is_empty());
         with_own_resolver.retain(|key| with_names.contains(key) && !with_host_resolver.contains(key));
 
-        Self { filter, is_detailed: recording.recorded.coverage.is_detailed, with_own_resolver, ends: HashMap::new() }
+        Self { filter, recording, with_own_resolver, ends: HashMap::new() }
     }
 
     pub(super) fn has_own_resolver(&self, container: &RecordedEnd) -> bool {
         self.with_own_resolver.contains(&container_key(container))
     }
 
-    pub(super) fn decide(&mut self, flow: &RecordedFlow, [from, to]: [&'a RecordedEnd; 2]) -> ReplayVerdict {
-        let (filter, is_detailed, has_own_resolver) = (self.filter, self.is_detailed, self.has_own_resolver(from));
-        let span = |end: &RecordedEnd| match is_detailed || !end.is_one_of_many() {
-            true => Prefix::host(end.address),
-            false => Prefix::truncating(end.address, 0).unwrap_or(Prefix::host(end.address)),
-        };
-        let [from_span, to_span] = flow.between.unwrap_or([from, to].map(span));
-        let aliases = is_detailed.then_some(&to.aliases[..]);
+    /// The positions of the rules that let a flow's source look up the names of its destination.
+    pub(super) fn rules_allowing_lookups(&mut self, flow: &RecordedFlow, ends: [&'a RecordedEnd; 2]) -> Vec<u32> {
+        let [source, _] = self.look_up(flow, ends);
+        ends[1].domains.iter().filter_map(|name| self.filter.rule_allowing_lookup(&self.ends[&source], name)).collect()
+    }
+
+    /// Makes sure that `ends` has both ends of a flow, and returns their keys.
+    fn look_up(&mut self, flow: &RecordedFlow, ends: [&'a RecordedEnd; 2]) -> [EndKey; 2] {
+        let [from_span, to_span] = self.recording.spans(flow, ends);
+        let aliases = self.recording.recorded.coverage.is_detailed.then_some(&ends[1].aliases[..]);
         let keys = [(flow.from, FlowEnd::Source, from_span), (flow.to, FlowEnd::Destination, to_span)];
-        for (key @ (_, side, span), end) in keys.into_iter().zip([from, to]) {
-            self.ends.entry(key).or_insert_with(|| filter.end(end, side, span, aliases));
+        for (key @ (_, side, span), end) in keys.into_iter().zip(ends) {
+            self.ends.entry(key).or_insert_with(|| self.filter.end(end, side, span, aliases));
         }
+        keys
+    }
+
+    pub(super) fn decide(&mut self, flow: &RecordedFlow, [from, to]: [&'a RecordedEnd; 2]) -> ReplayVerdict {
+        let (filter, has_own_resolver) = (self.filter, self.has_own_resolver(from));
+        let is_detailed = self.recording.recorded.coverage.is_detailed;
+        let aliases = is_detailed.then_some(&to.aliases[..]);
+        let keys @ [_, (_, _, to_span)] = self.look_up(flow, [from, to]);
         let [source, destination] = keys.map(|key| &self.ends[&key]);
 
         let is_of_engine = match to.circumstance {

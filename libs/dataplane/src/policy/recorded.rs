@@ -160,6 +160,14 @@ impl RecordedFilter {
         self.policy.judge_names(&Vec::from_iter(of_siblings.chain([(from.address, self.source(from))])), &[name])
     }
 
+    /// The position of the first rule that allows a recorded container a name, by its domain or with the whole outside.
+    #[must_use]
+    pub fn rule_allowing_lookup(&self, from: &FilteredEnd<'_>, name: &str) -> Option<u32> {
+        let relevant = self.policy.rules_about(&[name]);
+        let mut positions = self.source(from).also_in([&relevant; 2]);
+        positions.find(|position| self.policy.action(*position) == FilterAction::Allow)
+    }
+
     fn source<'a>(&'a self, from: &'a FilteredEnd<'_>) -> EndRules<'a> {
         self.policy.matcher.sources.lookup(from.address, &from.named, &from.uncertain)
     }
@@ -178,12 +186,18 @@ impl RecordedFilter {
     }
 
     fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> FilterDecision {
-        match self.policy.published_closed_rule {
-            Some(rule) if from.circumstance == Some(EndAttribute::StandIn) => {
+        let closed = self.policy.published_closed_refusal();
+        // A site or a public address admits its visitors under every default. Release 0.6.0 recorded all visitors like those.
+        let needs_rule = match from.circumstance {
+            Some(EndAttribute::Visitor) => !flow.passes_under(DefaultPolicy::Deny),
+            _ => from.role == RecordedEndKind::Anyone,
+        };
+        match closed {
+            Some(refusal) if needs_rule => refusal,
+            Some(_) if from.circumstance == Some(EndAttribute::StandIn) && flow.passes_under(DefaultPolicy::Deny) => {
+                // The position after the last rule stands for the default.
+                let rule = self.policy.published_closed_rule.unwrap_or(self.policy.rules().len() as u32);
                 FilterDecision { action: FilterAction::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
-            }
-            Some(rule) if from.role == RecordedEndKind::Anyone => {
-                FilterDecision { action: FilterAction::Deny, by: DecidedBy::Rule(rule) }
             }
             _ if flow.passes_under(self.policy.default_policy()) => {
                 FilterDecision { action: FilterAction::Allow, by: DecidedBy::Default(DefaultReason::Open) }

@@ -1,6 +1,6 @@
 //! The present file as lines, and the position in it for suggested ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::{
@@ -9,17 +9,15 @@ use overlay_wire::policy::{
 
 use super::SuggestionScope;
 
-/// The most ports that are listed in place of those of a kept `allow`.
-const MAX_NARROWED_PORTS: usize = 16;
 const BEGIN: &str = "# Begin of project ";
 const END: &str = "# End of project ";
-const NO_ANSWERS: &str = "# Other outside names get no answer, because DNS is a way out too.";
+const CLOSING: &str = "# Everything else is refused, and other outside names get no answer.";
 
 /// The author of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LineAuthor {
+enum LineAuthor {
     User,
-    /// An earlier suggestion has written it to close DNS for all containers.
+    /// An earlier suggestion has written it to guard a rule for visitors or, in release 0.6.0, to close DNS.
     ClosesCluster,
     /// An earlier suggestion has written it to close a project.
     ClosesProject,
@@ -33,12 +31,14 @@ pub(super) struct PolicyLine {
     rule: Option<FilterRule>,
     /// The project whose suggested part it is in.
     project: Option<String>,
-    pub(super) author: LineAuthor,
+    author: LineAuthor,
+    /// Whether recorded flows need it at its place.
+    is_exception: bool,
 }
 
 impl PolicyLine {
     /// Whether it is a rule that refuses connections or requests.
-    pub(super) fn restricts(&self) -> bool {
+    fn restricts(&self) -> bool {
         self.rule.as_ref().is_some_and(|rule| rule.action != FilterAction::Allow || rule.options.http.is_some())
     }
 
@@ -46,34 +46,41 @@ impl PolicyLine {
         self.rule.as_ref().is_some_and(FilterRule::closes_published)
     }
 
-    /// Leaves a plain `allow` for TCP or UDP only the ports that were used. The rest of its text stays.
-    fn narrow(&mut self, used: &BTreeSet<u16>) -> Option<()> {
-        let rule = self.rule.as_ref().filter(|rule| rule.protocol.has_ports() && !self.restricts())?;
-        let listed: usize = rule.ports.iter().map(|range| (range.first()..=range.last()).len()).sum();
-        if listed == used.len() || used.len() > MAX_NARROWED_PORTS {
-            return None;
+    /// Whether it is a refusal that stays in front of the suggested lines. `published closed` yields to any rule.
+    pub(super) fn outranks(&self, scope: SuggestionScope<'_>) -> bool {
+        let is_kept = self.author == LineAuthor::ClosesProject && matches!(scope, SuggestionScope::Cluster);
+        (self.author == LineAuthor::User || is_kept) && self.restricts() && !self.closes_published()
+    }
+
+    /// Whether a suggestion may replace or remove it. One for a project leaves all that concerns other containers.
+    fn is_in(&self, scope: SuggestionScope<'_>) -> bool {
+        match (scope, &self.project) {
+            (SuggestionScope::Cluster, _) => true,
+            (SuggestionScope::Project { name, .. }, Some(project)) => project == name,
+            (SuggestionScope::Project { name, .. }, None) => {
+                !self.restricts() && self.rule.as_ref().is_some_and(|rule| names_project(rule, name))
+            }
+            (SuggestionScope::Missing, _) => false,
         }
-        let traffic = self.text.split_whitespace().nth(1)?;
-        let ports = Vec::from_iter(used.iter().map(u16::to_string)).join(",");
-        let text = self.text.replacen(traffic, &format!("{}/{ports}", traffic.split('/').next()?), 1);
-        self.rule = Some(text.parse::<PolicySet>().ok()?.rules.pop()?);
-        self.text = text;
-        Some(())
+    }
+
+    /// The lines of the rules that take its place. The first has its comment.
+    fn replaced_by(self, rules: &[FilterRule]) -> Vec<Self> {
+        if self.rule.as_slice() == rules {
+            return vec![self];
+        }
+
+        let mut comment = self.text.find('#').map(|at| format!(" {}", &self.text[at..]));
+        let line = |rule: &FilterRule| {
+            let text = format!("{rule}{}", comment.take().unwrap_or_default());
+            Self { text, rule: Some(rule.clone()), ..self.clone() }
+        };
+        rules.iter().map(line).collect()
     }
 
     fn is_comment(&self) -> bool {
         self.text.trim_start().starts_with('#') && !self.text.starts_with(BEGIN) && !self.text.starts_with(END)
     }
-}
-
-/// The user's `allow` rules that recorded flows need to get past the user's refusals, by their positions among the rules.
-#[derive(Debug, Default)]
-pub(super) struct NeededExceptions {
-    pub(super) all: BTreeSet<usize>,
-    /// Those for published ports and devices. A suggested rule in their place could be wider.
-    pub(super) for_entry_points: BTreeSet<usize>,
-    /// The ports of the flows that need each.
-    pub(super) ports: BTreeMap<usize, BTreeSet<u16>>,
 }
 
 #[derive(Debug)]
@@ -92,7 +99,13 @@ impl PresentFile {
             }
             let rule = line.parse::<PolicySet>().ok().and_then(|mut set| set.rules.pop());
             let author = rule.as_ref().map_or(LineAuthor::User, |it| author(it, project.as_deref(), default, pool));
-            lines.push(PolicyLine { text: line.to_owned(), rule, project: project.clone(), author });
+            lines.push(PolicyLine {
+                text: line.to_owned(),
+                rule,
+                project: project.clone(),
+                author,
+                is_exception: false,
+            });
             project.take_if(|_| line.starts_with(END));
         }
 
@@ -104,12 +117,18 @@ impl PresentFile {
         if let Some(last) = last.filter(|line| line.rule.as_ref().is_some_and(is_catch_all)) {
             last.author = LineAuthor::ClosesAll;
         }
+        mark_guards(&mut lines, pool);
         Self { lines, default }
     }
 
-    /// Whether it closes entry points that are open under every default, such as published ports.
+    /// Whether its last rule refuses everything, and so also what passes under every default.
+    pub(super) fn closes_all(&self) -> bool {
+        self.lines.iter().any(|line| line.author == LineAuthor::ClosesAll)
+    }
+
+    /// Whether it has a line that closes published ports.
     pub(super) fn closes_entry_points(&self) -> bool {
-        self.lines.iter().any(|line| line.closes_published() || line.author == LineAuthor::ClosesAll)
+        self.closes_all() || self.lines.iter().any(PolicyLine::closes_published)
     }
 
     /// The policy that has only some lines. `is_in` gets each with its position.
@@ -118,36 +137,38 @@ impl PresentFile {
         PolicySet { default: self.default, rules: lines.filter_map(|(_, line)| line.rule.clone()).collect() }
     }
 
-    /// Removes the lines that a suggestion replaces, and returns the position for its own.
-    pub(super) fn remove_replaced(&mut self, scope: SuggestionScope<'_>, exceptions: &NeededExceptions) -> usize {
-        let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
-        let lines_of =
-            |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));
-        let entry_point_lines = lines_of(&exceptions.for_entry_points);
-        let used_ports = &exceptions.ports;
-        let exceptions = lines_of(&exceptions.all);
+    /// Removes the lines that a suggestion replaces, and returns the position for its own. `exceptions` has the rules that take the
+    /// place of some, by their positions among the rules.
+    pub(super) fn remove_replaced(
+        &mut self,
+        scope: SuggestionScope<'_>,
+        exceptions: &BTreeMap<usize, Vec<FilterRule>>,
+    ) -> usize {
+        let mut positions = 0..;
+        for mut line in std::mem::take(&mut self.lines) {
+            let replacement = line.rule.as_ref().and_then(|_| exceptions.get(&positions.next()?));
+            line.is_exception = replacement.is_some();
+            match replacement.filter(|_| line.is_in(scope)) {
+                Some(rules) => self.lines.extend(line.replaced_by(rules)),
+                None => self.lines.push(line),
+            }
+        }
         let is_refusal = |line: &PolicyLine| line.author == LineAuthor::User && line.restricts();
 
         match scope {
             SuggestionScope::Cluster => {
-                for (at, used) in used_ports.iter().filter_map(|(rule, used)| Some((*rule_lines.get(*rule)?, used))) {
-                    self.lines[at].narrow(used);
-                }
-                let stays = |at, line: &PolicyLine| line.restricts() || exceptions.contains(&at);
-                self.retain(|_| true, |at, line| line.author != LineAuthor::ClosesCluster && stays(at, line));
+                self.retain(scope, |line| line.restricts() && line.author != LineAuthor::ClosesCluster);
                 let catch_all = self.lines.iter().position(|line| line.author == LineAuthor::ClosesAll);
                 catch_all.map_or(self.lines.len(), |at| self.before(at))
             }
             SuggestionScope::Project { name, .. } => {
-                let is_own = |line: &PolicyLine| line.project.as_deref() == Some(name);
-                let former = self.lines.iter().position(is_own).unwrap_or(0);
-                let opens_port = |at, line: &PolicyLine| line.project.is_none() && entry_point_lines.contains(&at);
+                let former = self.lines.iter().position(|line| line.project.as_deref() == Some(name)).unwrap_or(0);
+                let former_positions = self.retain(scope, is_refusal);
 
-                let former_positions = self.retain(is_own, |_, line| is_refusal(line));
-                let comes_first = |(line, at): (&PolicyLine, usize)| {
-                    opens_port(at, line) || is_refusal(line) && !line.closes_published()
-                };
-                self.after(self.lines.iter().zip(former_positions).rposition(comes_first)).max(former)
+                let comes_first =
+                    |line: &PolicyLine| line.is_exception && line.project.is_none() || line.outranks(scope);
+                let first = self.after(self.lines.iter().rposition(comes_first));
+                first.max(former_positions.partition_point(|at| *at < former))
             }
             SuggestionScope::Missing => {
                 let is_refusal = |line: &PolicyLine| is_refusal(line) || line.author == LineAuthor::ClosesAll;
@@ -169,26 +190,23 @@ impl PresentFile {
         let own = match scope {
             SuggestionScope::Missing if suggested.is_empty() => return above + &below,
             SuggestionScope::Missing => suggested.to_owned(),
-            SuggestionScope::Cluster => format!("{suggested}\n{NO_ANSWERS}\n{closing}default deny\n"),
+            SuggestionScope::Cluster => format!("{suggested}\n{CLOSING}\ndefault deny\n"),
             SuggestionScope::Project { name, .. } => {
-                format!("{BEGIN}{name}\n{suggested}\n{NO_ANSWERS}\n{closing}{END}{name}\n")
+                format!("{BEGIN}{name}\n{suggested}\n{CLOSING}\n{closing}{END}{name}\n")
             }
         };
         let parts = [&above, &own, &below].map(|part| part.trim_matches('\n'));
         Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n") + "\n"
     }
 
-    /// Of the lines that are `replaced`, keeps only the rules that stay, with the comments above them. Returns the former positions.
-    fn retain(
-        &mut self,
-        replaced: impl Fn(&PolicyLine) -> bool,
-        stays: impl Fn(usize, &PolicyLine) -> bool,
-    ) -> Vec<usize> {
+    /// Of the lines in a scope, keeps only the exceptions and the rules that stay, with the comments above them. Returns the former
+    /// positions.
+    fn retain(&mut self, scope: SuggestionScope<'_>, stays: impl Fn(&PolicyLine) -> bool) -> Vec<usize> {
         let mut kept = Vec::new();
         let mut is_above_kept = false;
         for (at, line) in self.lines.iter_mut().enumerate().rev() {
-            is_above_kept = line.rule.is_some() && stays(at, line) || is_above_kept && line.is_comment();
-            if !replaced(line) {
+            is_above_kept = line.is_exception || stays(line) || is_above_kept && line.is_comment();
+            if !line.is_in(scope) {
                 kept.push(at);
             } else if is_above_kept {
                 line.project = None;
@@ -215,14 +233,42 @@ impl PresentFile {
     }
 }
 
-/// The rules that refuse all else.
+/// The rules that refuse all else, unless the default does.
 pub(super) fn closing_lines(scope: SuggestionScope<'_>) -> String {
     match scope {
-        SuggestionScope::Cluster => "deny any from any to domain:*\n".to_owned(),
-        SuggestionScope::Project { name, .. } => format!(
-            "deny any from project:{name} to domain:*\ndeny any from project:{name} to any\ndeny any from any to project:{name}\n"
-        ),
-        SuggestionScope::Missing => String::new(),
+        SuggestionScope::Project { name, .. } => {
+            format!("deny any from project:{name} to any\ndeny any from any to project:{name}\n")
+        }
+        SuggestionScope::Cluster | SuggestionScope::Missing => String::new(),
+    }
+}
+
+/// Whether a rule is only about flows from or to a project.
+pub(super) fn names_project(rule: &FilterRule, name: &str) -> bool {
+    [&rule.from, &rule.to].into_iter().filter_map(project::named_by).any(|(project, _)| project == name)
+}
+
+/// Finds the guards of an earlier suggestion: each refuses the pool what the next `allow` opens to others. One that comes before a
+/// refusal of the user's counts as the user's, because that `allow` may have to stay.
+fn mark_guards(lines: &mut [PolicyLine], pool: &[Prefix]) {
+    let (mut next_allow, mut is_before_refusal) = (None::<FilterRule>, false);
+    for line in lines.iter_mut().rev() {
+        let Some(rule) = &line.rule else { continue };
+        let is_guard = rule.action == FilterAction::Deny
+            && rule.options == RuleOptions::default()
+            && matches!(&rule.from, Selector::Prefix(prefix) if pool.contains(prefix))
+            && next_allow
+                .as_ref()
+                .is_some_and(|it| (it.protocol, &it.ports, &it.to) == (rule.protocol, &rule.ports, &rule.to));
+
+        if !is_guard {
+            next_allow = (!line.restricts()).then(|| rule.clone());
+            is_before_refusal |= line.outranks(SuggestionScope::Cluster);
+        } else if line.project.is_some() {
+            line.author = LineAuthor::ClosesProject;
+        } else if !is_before_refusal {
+            line.author = LineAuthor::ClosesCluster;
+        }
     }
 }
 

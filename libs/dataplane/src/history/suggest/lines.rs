@@ -5,25 +5,27 @@ use std::fmt::Write as _;
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{ANY_PROTOCOL, RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome};
-use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, RuleProtocol, domain};
+use overlay_wire::policy::{DefaultPolicy, FilterRule, MAX_PORT_RANGES, PortRange, RuleProtocol, domain};
 
 use super::SuggestionScope;
+use super::visitors::{CallersByPort, OutsideCallers};
 use super::wildcards;
 use crate::history::describe_traffic;
 
-pub(super) const UNANSWERED: &str = "nobody answered. One-way traffic such as syslog needs a rule of your own.";
+pub(super) const UNANSWERED: &str = "nobody answered.";
 /// The most flows that the file lists for one reason to leave them out.
 const MAX_LEFT_OUT: usize = 20;
 /// A source that has called more unrelated servers than this will call others tomorrow.
 const MAX_UNRELATED: usize = 40;
 
-/// The ports of each protocol between two selectors, which are given by their texts.
-type PortsByPair = BTreeMap<(String, String, RuleProtocol), BTreeSet<u16>>;
+/// The texts of two selectors, and a protocol.
+type PairKey = (String, String, RuleProtocol);
+type PortsByPair = BTreeMap<PairKey, BTreeSet<u16>>;
 
 /// A source, with a protocol and a port that it calls.
 type SourceAndPort = (String, RuleProtocol, u16);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct SuggestedLines {
     pairs: PortsByPair,
     /// The names of each server that was called. Any one of them opens it.
@@ -34,9 +36,11 @@ pub(super) struct SuggestedLines {
     renewed: BTreeSet<(String, String)>,
     /// The public addresses that each source has called without a name.
     literals: BTreeMap<String, BTreeSet<String>>,
-    /// In a project's part: the flows from devices, and those to published ports. Their rules must not widen the default.
+    /// In a project's part, the flows from devices. Their rules must not widen the default.
     of_devices: PortsByPair,
-    published: PortsByPair,
+    callers: CallersByPort,
+    /// The rules for callers from outside whose source has the overlay's addresses too. A *guard* before each refuses those.
+    guarded: PortsByPair,
     remarks: BTreeMap<String, String>,
     warnings: BTreeSet<String>,
     /// By reason, the flows that get no rule.
@@ -54,41 +58,55 @@ impl SuggestedLines {
         scope: SuggestionScope<'_>,
     ) {
         let protocol = protocol_of(flow);
-        let call = (source.to_owned(), protocol, flow.port);
-        let names = Vec::from_iter(to.domains.iter().filter(|name| domain::is_name(name)).cloned());
+        let names = self.insert_lookups(flow, to, source);
+        let Some(destination) = destination else {
+            if to.role == RecordedEndKind::Server && !names.is_empty() {
+                self.servers.entry((source.to_owned(), protocol, flow.port)).or_default().insert(names);
+            }
+            return;
+        };
+
+        if to.role == RecordedEndKind::Server {
+            self.literals.entry(source.to_owned()).or_default().insert(destination.to_owned());
+        }
+        let (pairs, selector) = match (from.role, scope) {
+            (RecordedEndKind::Device, SuggestionScope::Project { .. }) if flow.passes_under(DefaultPolicy::Deny) => {
+                (&mut self.of_devices, Prefix::host(from.address).to_string())
+            }
+            _ => (&mut self.pairs, source.to_owned()),
+        };
+        pairs.entry((selector.clone(), destination.to_owned(), protocol)).or_default().insert(flow.port);
+        self.remarks.extend(remark(from, selector).into_iter().chain(remark(to, destination.to_owned())));
+    }
+
+    /// Lets a source look up the names of a flow's destination, and returns them.
+    pub(super) fn insert_lookups(&mut self, flow: &RecordedFlow, to: &RecordedEnd, source: &str) -> Vec<String> {
         if to.role == RecordedEndKind::Name && flow.fate == RecordedOutcome::Refused {
             self.warn(
                 "A refused query shows no port, so `icmp` only lets its name resolve; a shadow policy shows both."
                     .to_owned(),
             );
         }
+
         // A name needs a rule even if that does not open the address, or the query would get no answer.
+        let names = Vec::from_iter(to.domains.iter().filter(|name| domain::is_name(name)).cloned());
         for name in &names {
             let lookups = self.lookups.entry(source.to_owned()).or_default();
             if to.role != RecordedEndKind::Name || !lookups.contains_key(name) {
-                lookups.insert(name.clone(), call.clone());
+                lookups.insert(name.clone(), (source.to_owned(), protocol_of(flow), flow.port));
             }
         }
-        if to.role == RecordedEndKind::Server && !names.is_empty() {
-            self.servers.entry(call).or_default().insert(names);
-        }
+        names
+    }
 
-        let is_open = flow.passes_under(DefaultPolicy::Deny);
-        let Some(destination) = destination.filter(|_| !is_open || !matches!(scope, SuggestionScope::Cluster)) else {
-            return;
-        };
-        if to.role == RecordedEndKind::Server {
-            self.literals.entry(source.to_owned()).or_default().insert(destination.to_owned());
-        }
-        let (pairs, selector) = match (from.role, scope) {
-            (RecordedEndKind::Device, SuggestionScope::Project { .. }) if is_open => {
-                (&mut self.of_devices, Prefix::host(from.address).to_string())
-            }
-            (RecordedEndKind::Anyone, SuggestionScope::Project { .. }) => (&mut self.published, source.to_owned()),
-            _ => (&mut self.pairs, source.to_owned()),
-        };
-        pairs.entry((selector.clone(), destination.to_owned(), protocol)).or_default().insert(flow.port);
-        self.remarks.extend(remark(from, selector).into_iter().chain(remark(to, destination.to_owned())));
+    /// Allows a flow from outside the cluster.
+    pub(super) fn insert_callers(&mut self, flow: &RecordedFlow, callers: OutsideCallers, destination: &str) {
+        self.callers.insert((destination.to_owned(), protocol_of(flow), flow.port), callers);
+    }
+
+    /// Explains the selector of an end in a comment, if it needs that.
+    pub(super) fn explain(&mut self, end: &RecordedEnd, selector: &str) {
+        self.remarks.extend(remark(end, selector.to_owned()));
     }
 
     /// Lists a flow in a comment.
@@ -118,8 +136,15 @@ impl SuggestedLines {
         self.warnings.insert(warning);
     }
 
-    /// Turns the names into rules, with wildcards where there are many. Returns the warnings.
-    pub(super) fn generalise(&mut self) -> Vec<String> {
+    /// Turns the names and the callers into rules, with wildcards and ranges where there are many. Returns the warnings.
+    pub(super) fn generalise(&mut self, pool: &[Prefix]) -> Vec<String> {
+        for (source, (to, protocol, port)) in self.callers.sources(|warning| _ = self.warnings.insert(warning)) {
+            let needs_guard = pool.iter().any(|range| source.is_none_or(|source| source.overlaps(range)));
+            let pairs = if needs_guard { &mut self.guarded } else { &mut self.pairs };
+            let from = source.map_or_else(|| "any".to_owned(), |source| source.to_string());
+            pairs.entry((from, to.clone(), *protocol)).or_default().insert(*port);
+        }
+
         let mut answered = BTreeMap::new();
         self.renewed = self.allow_names(choose_names(&self.servers), &mut answered);
         self.allow_names(self.remaining_lookups(&answered), &mut answered);
@@ -189,42 +214,41 @@ impl SuggestedLines {
             self.write_rule(text, key, ports);
         }
 
-        if let SuggestionScope::Project { name, .. } = scope {
-            if !self.of_devices.is_empty() {
-                text.push_str(
-                    "\n# A rule with a device's address is valid only as long as the device has that network.\n",
-                );
-                let _ = writeln!(text, "deny any from net:default to project:{name}");
-                self.of_devices.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));
-            }
-            if !self.published.is_empty() {
-                text.push_str("\n# Published ports stay open to the outside, but not to other containers.\n");
-                text.extend(pool.iter().map(|range| format!("deny any from {range} to project:{name}\n")));
-                self.published.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));
-            }
+        if let SuggestionScope::Project { name, .. } = scope
+            && !self.of_devices.is_empty()
+        {
+            text.push_str("\n# A rule with a device's address is valid only as long as the device has that network.\n");
+            let _ = writeln!(text, "deny any from net:default to project:{name}");
+            self.of_devices.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));
+        }
+        if !self.guarded.is_empty() {
+            text.push_str("\n# Published ports that stay open to the outside, but not to the rest of the cluster\n");
+        }
+        for (key, ports) in &self.guarded {
+            text.extend(guards(key, ports, pool).map(|guard| format!("{guard}\n")));
+            self.write_rule(text, key, ports);
         }
 
         self.write_left_out(text);
-        self.pairs.len() + self.of_devices.len() + self.published.len()
+        self.pairs.len() + self.of_devices.len() + self.guarded.len()
     }
 
-    fn write_rule(
-        &self,
-        text: &mut String,
-        (from, to, protocol): &(String, String, RuleProtocol),
-        ports: &BTreeSet<u16>,
-    ) {
-        let ranges = if protocol.has_ports() { ranges_of(ports) } else { Vec::new() };
-        // Without its ports the rule would allow all of them.
-        if protocol.has_ports() && ranges.is_empty() {
-            return;
-        }
+    /// The rules that need no guard.
+    pub(super) fn rules(&self) -> Vec<FilterRule> {
+        let mut text = String::new();
+        self.pairs.iter().for_each(|(key, ports)| self.write_rule(&mut text, key, ports));
+        text.lines().filter_map(|line| line.parse().ok()).collect()
+    }
 
-        let list = String::from_iter(
-            ranges.iter().enumerate().map(|(at, it)| format!("{}{it}", if at == 0 { '/' } else { ',' })),
-        );
+    /// The guards of the other rules.
+    pub(super) fn guards(&self, pool: &[Prefix]) -> Vec<FilterRule> {
+        self.guarded.iter().flat_map(|(key, ports)| guards(key, ports, pool)).collect()
+    }
+
+    fn write_rule(&self, text: &mut String, (from, to, protocol): &PairKey, ports: &BTreeSet<u16>) {
+        let Some(traffic) = traffic(*protocol, ports) else { return };
         let renew = if self.renewed.contains(&(from.clone(), to.clone())) { " renew" } else { "" };
-        let _ = writeln!(text, "allow {protocol}{list} from {from} to {to}{renew}");
+        let _ = writeln!(text, "allow {traffic} from {from} to {to}{renew}");
     }
 
     fn write_left_out(&self, text: &mut String) {
@@ -274,6 +298,22 @@ fn choose_names(servers: &BTreeMap<SourceAndPort, BTreeSet<Vec<String>>>) -> BTr
         }
     }
     chosen
+}
+
+/// The rules that keep the overlay's own addresses from using a rule for callers from outside.
+fn guards((_, to, protocol): &PairKey, ports: &BTreeSet<u16>, pool: &[Prefix]) -> impl Iterator<Item = FilterRule> {
+    let traffic = traffic(*protocol, ports);
+    // The parser refuses a range and an address of different families, which need no guard.
+    pool.iter().filter_map(move |range| format!("deny {} from {range} to {to}", traffic.as_ref()?).parse().ok())
+}
+
+/// A protocol with its ports, as a rule has them. It is `None` without a port, because the rule would then allow all of them.
+fn traffic(protocol: RuleProtocol, ports: &BTreeSet<u16>) -> Option<String> {
+    if !protocol.has_ports() {
+        return Some(protocol.to_string());
+    }
+    let ranges = Vec::from_iter(ranges_of(ports).iter().map(PortRange::to_string));
+    (!ranges.is_empty()).then(|| format!("{protocol}/{}", ranges.join(",")))
 }
 
 fn protocol_of(flow: &RecordedFlow) -> RuleProtocol {

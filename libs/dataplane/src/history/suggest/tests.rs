@@ -1,5 +1,8 @@
 //! Suggested files, and the replay of their recordings.
 
+mod opening;
+
+use overlay_wire::policy::Selector;
 use overlay_wire::policy::recorded::RecordingData;
 use proptest::prelude::*;
 
@@ -72,12 +75,12 @@ fn file_allows_what_was_answered_by_names_that_outlast_containers() {
         rules(&text),
         [
             "allow tcp/80 from 10.42.1.1/32 to project:shop/web",
+            "allow tcp/80 from 198.51.100.9/32 to project:shop/web",
             "allow tcp/445 from project:shop/web to 192.168.1.9/32",
             "allow tcp/443 from project:shop/web to domain:api.pay.test renew",
             "allow tcp/445 from project:shop/web to domain:nas.lan",
             "allow tcp/5432-5433 from project:shop/web to project:shop/db",
             "allow tcp/6379 from team=data to net:front",
-            "deny any from any to domain:*",
             "default deny",
         ]
     );
@@ -100,7 +103,7 @@ fn file_for_a_project_keeps_the_rest_and_replaces_its_own_earlier_part() {
             && !text.contains("team=data"),
         "{text}"
     );
-    assert!(text.contains("allow tcp/80 from any to project:shop/web\n"), "the published port stays open");
+    assert!(text.contains("allow tcp/80 from 198.51.100.9/32 to project:shop/web\n"), "the visitor keeps its port");
     assert_eq!(suggested(&text), text);
     assert!(replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered));
 }
@@ -128,7 +131,7 @@ fn allow_before_a_refusal_keeps_only_the_ports_that_were_used() {
         let current = format!("allow {traffic} from project:shop/web to project:shop/db # ours\n{refusal}\n");
         let around = SuggestionContext { current, ..SuggestionContext::default() };
         let text = suggest_in(&recording(shop()), SuggestionScope::Cluster, &around, &[]).text;
-        let narrowed = "allow tcp/5432,5433 from project:shop/web to project:shop/db # ours";
+        let narrowed = "allow tcp/5432-5433 from project:shop/web to project:shop/db # ours";
         assert_eq!(rules(&text)[..2], [narrowed, refusal]);
     }
 }
@@ -140,7 +143,7 @@ fn scattered_ports_still_make_one_rule() {
         .collect();
     let recordings = recording(flows);
     let policy: PolicySet = suggest(&recordings, SuggestionScope::Cluster, &[]).text.parse().unwrap();
-    assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));
+    assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (1, Vec::new()));
 }
 
 fn around(current: &str) -> SuggestionContext {
@@ -181,7 +184,7 @@ fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
         assert!(text.starts_with(current.split("allow tcp/22").next().unwrap()), "{text}");
         assert!(
             passes(&text, &agent, &github, 443)
-                && passes(&text, &outside(RecordedEndKind::Anyone, "192.0.2.102", &[]), &web, 80)
+                && passes(&text, &outside(RecordedEndKind::Anyone, "198.51.100.9", &[]), &web, 80)
         );
         assert!(!passes(&text, &outside(RecordedEndKind::Anyone, "192.0.2.103", &[]), &web, 80), "{text}");
         for other in [&agent, &of_project("blog", "web")] {
@@ -327,7 +330,7 @@ fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
     assert_eq!(text.matches("shop/player to").count(), 1, "{text}");
     assert!(text.contains("allow tcp/443 from project:shop/player to domain:*.video.example renew\n"));
     assert!(
-        matches!(&warnings[..], [it] if it.starts_with("project:shop/crawler has called 150 unrelated servers")),
+        warnings.iter().any(|it| it.starts_with("project:shop/crawler has called 150 unrelated servers")),
         "{warnings:?}"
     );
     assert!(
@@ -386,8 +389,8 @@ proptest! {
 
         let text = text_with(&word);
         let policy = text.parse::<overlay_wire::policy::PolicyFile>().unwrap().policy;
-        prop_assert_eq!((policy.rules.len(), policy.default), (3, DefaultPolicy::Deny));
-        prop_assert!(policy.rules[..2].iter().all(|rule| rule.from != Selector::Any && !rule.to.to_string().contains('*')));
+        prop_assert_eq!((policy.rules.len(), policy.default), (2, DefaultPolicy::Deny));
+        prop_assert!(policy.rules.iter().all(|rule| rule.from != Selector::Any && !rule.to.to_string().contains('*')));
         prop_assert!([text_with("a"), text_with(" ")].iter().any(|plain| plain.lines().count() == text.lines().count()));
     }
 }
