@@ -13,6 +13,7 @@ mod dynamic_dns;
 mod ephemeral;
 mod gossip;
 mod join;
+mod lock_down;
 mod membership;
 mod membership_figures;
 mod model;

@@ -193,8 +193,11 @@ fn state_of_0_4_keeps_the_names_in_its_rules_and_the_contact_of_its_device() -> 
 fn state_of_0_5_is_opened_with_its_recording_and_local_authority() -> Result<()> {
     let Some((Certified { lab }, _)) = &restore_with_store(RELEASE_0_5)? else { return Ok(()) };
     await_output(lab, "h1", "proxy ca --local", &RELEASE_0_5.read("local-authority.crt")?)?;
-    // That release left the user's own refusal out of a suggestion.
-    let suggested = RELEASE_0_5.read("suggested-rules.txt")?;
+    // That release left the user's own refusal out of a suggestion, and needed a line to close DNS.
+    let suggested = RELEASE_0_5.read("suggested-rules.txt")?.replace(
+        "# Other outside names get no answer, because DNS is a way out too.\ndeny any from any to domain:*",
+        "# Everything else is refused, and other outside names get no answer.",
+    );
     assert_eq!(
         ctl(lab, "h1", "policy suggest")?,
         format!("reject tcp/5002 from any to any name closed\n\n{suggested}")

@@ -14,8 +14,8 @@ use super::{Driver, FILES, Hosts, LIMIT, sh, start, until};
 const GUIDE: &str = "docs/guide/lock-down.md";
 const CLIENT: &str = "python3 /work/client.py";
 const CURL: &str = "curl -fsS -m 2 -o /dev/null";
-/// What a scan may find: the two connections of the project, and its published port at the callers' own host.
-const OPEN: [&str; 4] = ["app db 6379", "db hosts 8080", "web app 8080", "web hosts 8080"];
+/// What a scan may find: the two connections of the project.
+const OPEN: [&str; 2] = ["app db 6379", "web app 8080"];
 
 struct World {
     internet: Helper,
@@ -66,10 +66,16 @@ fn create_shop([h1, h2]: &[Machine; 2]) {
     until(h2, "docker exec shop-app-1 timeout 2 redis-cli -h db ping");
 }
 
+/// Calls the project's published port from an address of the internet.
+fn visit(world: &World, from: &str) {
+    let curl = ["curl", "-fsS", "-m", "2", "--interface", from, "http://192.0.2.1:8080/hello"];
+    run_in(&world.hosts.lab.switch(), &curl).unwrap();
+}
+
 /// All the work of the project. Each step must succeed at the first try.
 fn work(world: &World) {
     let [h1, h2] = &world.hosts.machines;
-    run_in(&world.hosts.lab.switch(), &["curl", "-fsS", "-m", "2", "http://192.0.2.1:8080/hello"]).unwrap();
+    (1..=4).for_each(|number| visit(world, &format!("198.19.1.{number}")));
     sh(h1, &format!("docker exec shop-web-1 {CURL} http://app:8080/install"));
     sh(h2, "docker exec shop-app-1 timeout 2 redis-cli -h db ping; docker exec shop-app-1 /work/install");
     for family in ["-4", "-6"] {
@@ -129,10 +135,11 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
         "allow tcp/80 from project:shop/app to domain:pypi.example renew",
         "allow tcp/6379 from project:shop/app to project:shop/db",
         "allow tcp/8080 from project:shop/web to project:shop/app",
-        "deny any from any to domain:*",
+        "allow tcp/80 from any to project:shop/web",
         "default deny",
     ];
-    assert_eq!(rules, expected);
+    let (guards, rules): (Vec<_>, Vec<_>) = rules.into_iter().partition(|rule| rule.starts_with("deny tcp/80 from"));
+    assert_eq!((guards.len(), rules), (2, expected.to_vec()), "a guard for each of the pool's families");
     assert!(file.contains("#   tcp/7 from project:shop/web to project:shop/app"));
 
     sh(h1, "grep -v 6379 /srv/rules.txt >/srv/short.txt");
@@ -155,6 +162,7 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     println!("{}", until(h1, &format!("{nightly}; overlayctl policy shadow")));
     from_guide(h1, "sudo overlayctl policy shadow --enforce");
     sh(h1, &nightly);
+    visit(&world, "198.19.1.99");
     // The host's resolver is closed to a container that asks it directly.
     assert_eq!(sh(h2, &format!("docker exec shop-app-1 {CLIENT} ask secret.example 1 1 198.18.0.53")), "silence");
     assert!(!world.internet.logged().contains("secret"));
@@ -292,6 +300,33 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     until(h1, "overlayctl --json status | grep UNFILTERED_LINK");
     sh(h1, "docker network disconnect side agent");
     until(h1, "! overlayctl --json status | grep UNFILTERED_LINK");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn dns_forwarder_keeps_its_upstream_and_dockers_resolver_gets_no_rule() -> Result<()> {
+    let Some(world) = start_world("prfwd")? else { return Ok(()) };
+    let [h1, _] = &world.hosts.machines;
+    sh(h1, "docker network create -d overlayd --ipam-driver overlayd front; overlayctl policy record 1h");
+    let run = "docker run -d --network front -v /usr:/usr:ro -v /srv/firewall:/work:ro";
+    sh(h1, &format!("{run} --name dns --label role=dns box; {run} --name app --label role=app box"));
+    sh(h1, "echo 'default deny' >/srv/closed.txt; overlayctl policy shadow /srv/closed.txt");
+
+    // Both reach the host's DNS server: the one by itself, and the other through Docker's resolver.
+    let forward = format!("docker exec dns {CLIENT} ask www.example 1 1 198.18.0.53 | grep '^0 '");
+    let call = format!("docker exec app {CURL} http://www.example");
+    for suggest in ["suggest --missing", "suggest"] {
+        let has_rules =
+            "grep 'udp/53 from role=dns to 198.18.0.53' /srv/rules.txt && grep 'tcp/80 from role=app' /srv/rules.txt";
+        until(h1, &format!("{forward}; {call}; overlayctl policy {suggest} >/srv/rules.txt; {has_rules}"));
+        sh(h1, "! grep 'role=app to 198.18.0.53' /srv/rules.txt");
+    }
+    sh(h1, "overlayctl policy try /srv/closed.txt | grep 'role=dns .* udp/53'");
+
+    sh(h1, "overlayctl policy try /srv/rules.txt; overlayctl policy apply /srv/rules.txt");
+    until(h1, &format!("docker exec app {CLIENT} ask other.example | grep '^3 '"));
+    sh(h1, &format!("{forward}; {call}"));
     Ok(())
 }
 
