@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::history::{BaselineFilters, DescribeOutcome, FlowDescription, MAX_IDLE, describe_caller};
 use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::policy::{LabelUse, LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
-use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables, PartyKind};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
@@ -177,6 +177,10 @@ impl FlowDescriber<'_> {
                 end.weak_labels.extend(&std::mem::take(&mut end.labels));
             }
         }
+        // No rule about a domain opens a host's underlay address, even a public one.
+        if to.role != RecordedEndKind::Host && self.tables.party(tuple.dst).kind == PartyKind::Host {
+            (to.role, to.name) = (RecordedEndKind::Host, to.host.clone());
+        }
         if from.role != RecordedEndKind::Host && self.baseline.is_visit(self.tables, tuple, |it| self.is_own(it)) {
             from.circumstance = Some(EndAttribute::Visitor);
         }
@@ -209,7 +213,7 @@ impl FlowDescriber<'_> {
         }
 
         let owner = tables.owner(address);
-        let host = match owner {
+        let host = match tables.party(address).location {
             Some(OwnerLocation::Local) => self.own_name.to_owned(),
             Some(OwnerLocation::Peer(peer)) => {
                 tables.peer(peer).filter(|it| it.member).map(|it| it.name.clone()).unwrap_or_default()
