@@ -10,7 +10,6 @@ use overlay_control::api::{
 };
 use overlay_control::check_rules;
 use overlay_control::codes::{Code, exit};
-use overlay_dataplane::policy::RecordedFilter;
 use overlay_dataplane::{CompiledPolicy, PolicyWarning};
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
@@ -81,7 +80,6 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, .. }: &PolicyFile) -> C
         Err(failure) => return Err(failure),
     };
     add_warnings(&mut notes, policy);
-    notes.extend(RecordedFilter::new(policy).open_dns_warnings());
     let (output, rules) = (&mut *context.output, policy.rules.len());
     if output.json {
         let checked = serde_json::json!({ "rules": rules, "notes": notes, "names_checked": absence.is_none() });

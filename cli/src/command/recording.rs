@@ -240,10 +240,6 @@ fn print_suggestion(
     current: &str,
 ) -> CliResult {
     let ClusterRecordings { recordings, gaps: mut warnings, summary } = fetched;
-    let rules = current.parse().map(|policy: PolicySet| policy.rules).unwrap_or_default();
-    if matches!(scope, SuggestionScope::Cluster) && rules.iter().any(|rule| rule.closes_published()) {
-        warnings.push("Published ports stay closed; `policy try` lists those that need your rules".to_owned());
-    }
     let notes =
         Vec::from_iter([format!("Suggested from {summary}")].iter().chain(&warnings).map(|note| format!("{note}.")));
 

@@ -303,17 +303,14 @@ impl FlowRecorder {
                 }
             };
 
-            let mut direct = HashSet::new();
+            // No rule about a domain opens their destinations, so they are described without a name.
+            let unnamed = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+            let mut direct =
+                HashSet::<_>::from_iter(describer.hidden_calls().into_iter().map(|tuple| (tuple, unnamed)));
             for address in &describer.tables.local.host {
                 let visit = |flow: KernelFlow| {
-                    direct.extend(
-                        describer
-                            .host_container_tuple(&flow)
-                            .filter(|_| flow.has_reply)
-                            .map(|tuple| (tuple, flow.to.ip())),
-                    );
-                    let masked = selector.find(|describer| describer.describe_masked(&flow));
-                    if let Some((described, tuple)) = masked.filter(|_| flow.has_reply) {
+                    direct.extend(describer.host_container_tuple(&flow).map(|tuple| (tuple, flow.to.ip())));
+                    if let Some((described, tuple)) = selector.find(|describer| describer.describe_masked(&flow)) {
                         record(described, &tuple, RecordedOutcome::Answered);
                     }
                 };
@@ -437,6 +434,7 @@ impl FlowRecorder {
             baseline,
             shadow,
             resolvers: &resolvers,
+            relayed: &self.flow_watch.name_state.relayed,
             docker_containers: LazyCell::new(&docker_containers),
             naming: self.flow_watch.naming(),
             own_name: &config.node.name,
