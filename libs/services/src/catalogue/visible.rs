@@ -53,7 +53,6 @@ impl CatalogueService {
 mod tests {
     use overlay_wire::service::{Health, PortProtocol, UDP_META};
 
-    use super::*;
     use crate::Catalogue;
     use crate::catalogue::tests::{instance, report};
 

@@ -252,7 +252,7 @@ fn container_sees_only_the_instances_that_it_may_call() -> anyhow::Result<()> {
     }
     wait_for("the other host's", LIMIT, || get(lab, "h1", "/v1/catalog/services").json().get("faraway").map(drop))?;
 
-    let api = SocketAddr::from((lab.host("h1")?.overlay_v4(), 8500));
+    let api = SocketAddr::new(cluster.status("h1")?.host.prefixes[0].host_address(), 8500);
     let read = |from: &Container, path: &str| ask_from(from, api, "GET", path, "").expect("an answer");
     let assert_sees = |from: &Container, visible: &[&str]| {
         for name in ["mine", "ledger", "attic"] {
