@@ -69,7 +69,7 @@ impl RecordKind {
     /// A host's final decisions about trust. These records are unsigned and never sent: they are only saved with the others.
     pub const DECISIONS: Self = Self(25);
     /// The host's addresses outside the overlay: see [`super::underlay`].
-    pub const UNDERLAY: Self = Self(27);
+    pub const UNDERLAY: Self = Self(26);
 
     /// The kinds in which 0.6.0 may still repeat the policy and the edge addresses. They are passed on unread.
     pub const RETIRED: [Self; 2] = [Self(5), Self(17)];

@@ -245,7 +245,8 @@ impl ExposureSurvey<'_> {
         for (network, all) in
             self.cluster.containers().by_network.iter().filter(|_| detail != SurveyDetail::LocalContainersByRule)
         {
-            let mut callable = all.iter().filter(|at| from.has_path_to(parties[**at])).peekable();
+            let is_other = |to: IpAddr| to != from.address && to.is_ipv4() == from.address.is_ipv4();
+            let mut callable = all.iter().filter(|at| is_other(parties[**at].address)).peekable();
             // A rule may well be about a small network's only container, and not about the next one.
             let is_about_network = all.len() > 8 || !matches!(allowed_traffic.by, Some(DecidedBy::Rule(_)));
             if is_about_network && callable.peek().is_some() && callable.all(|at| destination_indexes.contains(at)) {

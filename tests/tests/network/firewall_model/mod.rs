@@ -49,6 +49,8 @@ fn check(world: &World, policies: impl IntoIterator<Item = Policy>, step: usize)
             report += &format!("\n{} calls under\n{}{}\n", expected.len(), world.text(&policy), faults.join("\n"));
         }
     }
+    // A seeded rule may never apply, which is a problem in `status`.
+    world.apply(&Policy::defaults()[0])?;
     ensure!(report.is_empty(), "disagreements with the oracle:{report}");
     Ok(())
 }

@@ -206,7 +206,9 @@ impl Policy {
             from: sources[pick(sources.len())],
             to: targets[pick(targets.len())],
         };
-        Self { rules: (0..7).map(rule).collect(), default: ["members", "deny", "open"][seed as usize % 3] }
+        let hides_the_rest = |rule: &Rule| (rule.traffic, rule.from, rule.to) == (None, Selector::Any, Selector::Any);
+        let rules = (0..).map(rule).filter(|rule| !hides_the_rest(rule)).take(7).collect();
+        Self { rules, default: ["members", "deny", "open"][seed as usize % 3] }
     }
 
     /// Whether a call arrives; `None` if the overlay has no part in it. `is_authenticated` is about the tunnel between the hosts.
