@@ -88,7 +88,7 @@ impl DirectorFeeds {
             self.proxies.take().map(DirectorInput::Proxies),
             self.mesh.take().map(DirectorInput::Mesh),
             self.election_outcomes.take().map(DirectorInput::Elections),
-            self.host_boundary.take().map(DirectorInput::Openings),
+            self.host_boundary.take().map(Box::new).map(DirectorInput::Openings),
             self.container_names.take().map(DirectorInput::Names),
             self.labels.take().inspect(|labels| dns_learned.set_pods(local_pods(labels))).map(DirectorInput::Labels),
             self.edge_rules.take().map(DirectorInput::EdgeRules),

@@ -62,9 +62,8 @@ impl FlowDescriber<'_> {
             let decision = shadow.foresee(tuple, ends, labels, is_expired);
             let leaves_names =
                 || shadow.judge_lookup(&self.container_addresses(tuple.src), UNNAMED) == LookupVerdict::Open;
-            if decision.allows() || circumstance == Some(EndAttribute::HostResolver) && !leaves_names() {
-                return DescribeOutcome::Exempt;
-            } else if self.is_to_api(tuple) && matches!(decision.by, DecidedBy::Default(_)) {
+            let is_open_api = self.is_to_api(tuple) && matches!(decision.by, DecidedBy::Default(_));
+            if decision.allows() || is_open_api || circumstance == Some(EndAttribute::HostResolver) && !leaves_names() {
                 return DescribeOutcome::Exempt;
             } else if decision.missing().is_some() {
                 return DescribeOutcome::Unknown;

@@ -152,7 +152,7 @@ impl Director {
                 let has_mesh = inputs.mesh.ranges().next().is_some();
                 scheduler
                     .mark_if(has_mesh && inputs.openings.addresses != openings.addresses, DirectorStep::ServiceTable);
-                inputs.openings = openings;
+                inputs.openings = *openings;
                 return self.handle_input(DirectorInput::Host, now);
             }
             DirectorInput::Host => {

@@ -77,7 +77,7 @@ pub enum DirectorInput {
     /// The addresses of each container, by link and over all its links.
     Containers(Vec<Vec<IpAddr>>),
     /// Its published ports and own networks.
-    Openings(HostBoundary),
+    Openings(Box<HostBoundary>),
     /// The rules for edge addresses that its kernel has.
     EdgeRules(Arc<EdgeRules>),
     /// The outcomes of the elections on its links.

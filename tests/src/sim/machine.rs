@@ -235,7 +235,7 @@ impl Machine {
         for input in [
             DirectorInput::Config(config.file()),
             DirectorInput::Labels(Arc::new(config.containers.clone())),
-            DirectorInput::Openings(config.openings.clone()),
+            DirectorInput::Openings(Box::new(config.openings.clone())),
             DirectorInput::NodePolicies(config.policies.clone()),
             DirectorInput::EdgeRules(Arc::clone(&self.kernel)),
             DirectorInput::Elections(self.outcomes.clone()),

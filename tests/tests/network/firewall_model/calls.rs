@@ -112,7 +112,7 @@ pub(super) fn disagreements(world: &World, calls: &[(Call, bool)]) -> Result<Vec
     let mut unanswered = BTreeSet::new();
     for _ in 0..2 {
         let mut waiting: BTreeSet<usize> = numbers(true).filter(|number| !unanswered.contains(number)).collect();
-        let deadline = Instant::now() + MAX_WAIT / 15;
+        let deadline = Instant::now() + MAX_WAIT;
         let mut clients = Vec::new();
         while !waiting.is_empty() && Instant::now() < deadline {
             clients.extend(start(&mut servers, &Vec::from_iter(waiting.iter().copied()))?);

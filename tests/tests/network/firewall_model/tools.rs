@@ -65,7 +65,8 @@ pub(super) fn of_policy_test(world: &World, call: &Call, passes: bool) -> Result
 
 /// `exposure --from` lists machines and ports, whichever address leads there.
 pub(super) fn of_exposure(world: &World, calls: &[(Call, bool)]) -> Result<Vec<String>> {
-    let mut reached: BTreeMap<(Machine, Family), BTreeMap<(Machine, u16, Protocol), (Call, bool)>> = BTreeMap::new();
+    type Targets = BTreeMap<(Machine, u16, Protocol), (Call, bool)>;
+    let mut reached: BTreeMap<(Machine, Family), Targets> = BTreeMap::new();
     for (call, passes) in calls.iter().filter(|(call, _)| call.source() == Address::Of(call.from)) {
         let of_sender = reached.entry((call.from, call.family)).or_default();
         of_sender.entry((call.to.machine(), call.port, call.protocol)).or_insert((*call, false)).1 |= passes;
