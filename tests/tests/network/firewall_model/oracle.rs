@@ -94,6 +94,15 @@ pub(super) struct Policy {
     pub(super) default: &'static str,
 }
 
+impl Rule {
+    fn covers(&self, other: &Self) -> bool {
+        let includes = |own, theirs| own == Selector::Any || own == theirs;
+        self.traffic.is_none_or(|own| Some(own) == other.traffic)
+            && includes(self.from, other.from)
+            && includes(self.to, other.to)
+    }
+}
+
 impl Machine {
     /// The host that it is, or is on or behind.
     pub(super) fn host(self) -> Option<Host> {
@@ -207,7 +216,13 @@ impl Policy {
             to: targets[pick(targets.len())],
         };
         let hides_the_rest = |rule: &Rule| (rule.traffic, rule.from, rule.to) == (None, Selector::Any, Selector::Any);
-        let rules = (0..).map(rule).filter(|rule| !hides_the_rest(rule)).take(7).collect();
+        let mut rules: Vec<Rule> = Vec::new();
+        for next in (0..).map(rule).filter(|rule| !hides_the_rest(rule)).take(8) {
+            // A refusal that an earlier `allow` covers is not accepted.
+            if next.action == "allow" || !rules.iter().any(|rule| rule.action == "allow" && rule.covers(&next)) {
+                rules.push(next);
+            }
+        }
         Self { rules, default: ["members", "deny", "open"][seed as usize % 3] }
     }
 
