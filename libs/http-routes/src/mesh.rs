@@ -134,7 +134,7 @@ mod tests {
     fn guards_that_a_client_can_get_round_load_and_are_named() {
         let check = |text: &str| ServiceRules::parse("api", text).unwrap().check_guards().map_err(|fault| fault.key);
         assert_eq!(check(r#"{"timeout":"5s"}"#), Ok(()));
-        assert_eq!(check(r#"{"forward_auth":{"to":"login"}}"#), Err("forward_auth".to_owned()));
+        assert_eq!(check(r#"{"forward_auth":{"to":"login","path":"/"}}"#), Err("forward_auth".to_owned()));
         let both = r#"{"sources":"10.0.0.0/8","rule":[{"path":"/admin","deny_sources":"10.1.0.0/16"}]}"#;
         assert_eq!(check(both), Err("deny_sources, sources".to_owned()));
     }

@@ -155,7 +155,7 @@ fn explanation_names_the_label_that_is_too_weak() {
 fn labels_of_a_peer_without_authentication_refuse_and_never_allow() {
     let mut world =
         World::new("allow tcp/80 from role=db to any\ndeny tcp from role=db to any\ndeny tcp/81 from any to role=web");
-    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.6", 80)), Verdict::Deliver);
+    assert_eq!(world.from(H2, &mut syn("10.42.2.5", "10.42.1.7", 80)), Verdict::Deliver);
     world.tables.peers[0].authenticated = false;
     world.tables.revision += 1;
     let denied = Verdict::Drop(DropReason::PolicyDeny);

@@ -128,7 +128,7 @@ fn label_that_the_image_has_too_still_refuses() {
     }
     overlay.lab.start_daemon("h1").unwrap();
     overlay.lab.wait_ready(LIMIT).unwrap();
-    let is_shown = || overlay.lab.ctl_ok("h1", &["endpoint", "show", &agent]).unwrap().contains("role=agent (only");
+    let is_shown = || overlay.lab.ctl_ok("h1", &["endpoint", "show", "agent"]).unwrap().contains("role=agent (only");
     assert!(!is_shown());
     docker.start_plugin();
     wait_for("the weak label to be supplied", LIMIT, || is_shown().then_some(())).unwrap();
