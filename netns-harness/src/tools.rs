@@ -37,7 +37,12 @@ pub const GATE_WALK: &str = "guides::walks::path_from";
 /// The older releases that tests run, each named by its number. None may be used in the gate.
 pub const OLDER_RELEASES: &[Download] = &[Download {
     name: older::LAST_RELEASE,
-    users: &["upgrade::last_release::", "fresh_hosts::kinds::upgraded_", "fresh_hosts::lived_in::upgrade_"],
+    users: &[
+        "upgrade::last_release::",
+        "firewall_model::last_release_",
+        "fresh_hosts::kinds::upgraded_",
+        "fresh_hosts::lived_in::upgrade_",
+    ],
     fetch: || older::build(older::LAST_RELEASE).map(drop),
 }];
 

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::history::{BaselineFilters, DescribeOutcome, FlowDescription, MAX_IDLE, describe_caller};
 use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::policy::{LabelUse, LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
-use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables, PartyKind};
+use overlay_dataplane::{
+    CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables, Party, PartyKind,
+};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
@@ -243,7 +245,8 @@ impl FlowDescriber<'_> {
         Some(end)
     }
 
-    /// The tuple that rules see of a working flow in the kernel's table, if it runs between this host and one of its containers.
+    /// The tuple that rules see of a working flow in the kernel's table, if it runs between this host and one of its containers, or comes from
+    /// an announced network to this host's overlay address.
     pub(super) fn host_container_tuple(&self, flow: &ports::KernelFlow) -> Option<FlowTuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
         let is_for_daemon =
@@ -264,6 +267,12 @@ impl FlowDescriber<'_> {
             (flow.from, flow.to)
         } else if (self.is_own(flow.from) || flow.from.is_loopback()) && is_container(flow.answers.ip()) {
             (flow.seen_as, flow.answers)
+        } else if self.tables.local.host.contains(&flow.answers.ip())
+            && flow.to == flow.answers
+            && self.tables.party(flow.from)
+                == (Party { kind: PartyKind::Network, location: Some(OwnerLocation::Local) })
+        {
+            (flow.from, flow.to)
         } else {
             return None;
         };

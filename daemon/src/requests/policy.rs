@@ -30,7 +30,7 @@ use crate::requests::policy::policy_notes::unknown_projects;
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::{DaemonSettings, domains_without_dns, published_closed_on_node};
+use crate::state::settings::{DaemonSettings, check_service_addresses, domains_without_dns, published_closed_on_node};
 use overlay_wire::definition::DefinitionId;
 
 /// The outcome of a call to this host that its kernel redirects.
@@ -86,6 +86,7 @@ impl PolicyRequests {
 
     pub(super) fn policy_check(&self, policy: &PolicySet) -> Result<Response, ApiError> {
         check_rules(&policy.rules)?;
+        check_service_addresses(&policy.rules, &self.settings.config.load())?;
         Ok(done(false, self.policy_warnings(policy)))
     }
 

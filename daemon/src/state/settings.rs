@@ -45,6 +45,7 @@ pub(crate) fn check_identities(config: &Config) -> Result<(), ApiError> {
 /// When a rule cannot do what it says, anywhere or with this configuration.
 pub(crate) fn check_own_policy(rules: &[FilterRule], config: &Config) -> Result<(), ApiError> {
     overlay_control::check_rules(rules)?;
+    check_service_addresses(rules, config)?;
     match domains_without_dns(rules, config).or_else(|| published_closed_on_node(rules, config)) {
         Some(why) => {
             let what = "a rule cannot do what it says on this host";
@@ -60,6 +61,30 @@ pub(crate) fn check_own_policy(rules: &[FilterRule], config: &Config) -> Result<
 /// As [`check_own_policy`].
 pub(crate) fn check_changed_policy(active: &Config, next: &Config) -> Result<(), ApiError> {
     if active.policy.rules == next.policy.rules { Ok(()) } else { check_own_policy(&next.policy.rules, next) }
+}
+
+/// Refuses rules that name addresses of services.
+///
+/// # Errors
+/// When there is one.
+pub(crate) fn check_service_addresses(rules: &[FilterRule], config: &Config) -> Result<(), ApiError> {
+    let Some(why) = service_addresses_in(rules, config) else { return Ok(()) };
+    Err(ApiError::new(Code::Policy, "a rule cannot do what it says", why, "correct the policy; nothing was changed"))
+}
+
+/// Describes the first rule that names addresses of services. Rules see a call only once it has been led to an instance.
+pub(crate) fn service_addresses_in(rules: &[FilterRule], config: &Config) -> Option<String> {
+    // A node has Kubernetes' Services instead.
+    let ranges = if config.node.is_kubernetes_node { &[][..] } else { &config.services.cidr };
+    let is_virtual =
+        |end: &&Selector| matches!(end, Selector::Prefix(named) if ranges.iter().any(|range| range.covers(named)));
+
+    (1..).zip(rules).find_map(|(number, rule)| {
+        let end = [&rule.from, &rule.to].into_iter().find(is_virtual)?;
+        Some(format!(
+            "rule {number}: no flow has the service address {end}; write `service:NAME`, with the instances' port"
+        ))
+    })
 }
 
 /// Says that the rules with a domain cannot work on this host, if that is so.

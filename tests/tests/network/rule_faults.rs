@@ -35,6 +35,7 @@ fn rule_that_cannot_work_is_refused_on_every_way_in_and_still_loads() -> anyhow:
     let (host, file) = (lab.host("h1")?, "/run/overlay/cluster.toml");
     for (text, advice) in [
         (format!("[policy]\nrules = '{RULE}'\n"), ADVICE),
+        ("[policy]\nrules = 'deny any from any to 10.96.0.7'\n".to_owned(), "write `service:NAME`"),
         ("[mesh_service.api]\nsources = '10.0.0.0/8'\n".to_owned(), "cannot guard a service"),
     ] {
         std::fs::write(host.path(file), &text)?;

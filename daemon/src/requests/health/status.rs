@@ -47,7 +47,7 @@ use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::{DaemonSettings, domains_without_dns};
+use crate::state::settings::{DaemonSettings, domains_without_dns, service_addresses_in};
 
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
@@ -408,7 +408,8 @@ impl StatusReport {
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let policy = &snapshot.tables.policy;
         let of_rules = with_faults(policy.rules(), overlay_director::policy_warnings(policy));
-        for why in of_rules.into_iter().chain(domains_without_dns(policy.rules(), &config)) {
+        let of_config = [domains_without_dns(policy.rules(), &config), service_addresses_in(policy.rules(), &config)];
+        for why in of_rules.into_iter().chain(of_config.into_iter().flatten()) {
             problems.push(Problem {
                 code: ProblemCode::PolicyRule.into(),
                 what: "a policy rule does not do what it seems to".to_owned(),

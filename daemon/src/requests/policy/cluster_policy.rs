@@ -34,7 +34,7 @@ use crate::requests::writing::{AreaFuture, CommittedChange, DefinitionArea, Defi
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::DaemonSettings;
+use crate::state::settings::{DaemonSettings, check_service_addresses};
 
 /// The shortest trial. It leaves time to type and deliver a confirmation.
 const MIN_TRIAL_SECS: u32 = 5;
@@ -65,7 +65,7 @@ fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
     }
 }
 
-fn parse(text: &str) -> Result<PolicyFile, ApiError> {
+fn parse(text: &str, settings: &DaemonSettings) -> Result<PolicyFile, ApiError> {
     let file: PolicyFile = text.parse().map_err(|error: PolicyFileError| {
         let next = match error {
             PolicyFileError::Line(_) => "correct the line named",
@@ -74,6 +74,7 @@ fn parse(text: &str) -> Result<PolicyFile, ApiError> {
         ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
     })?;
     overlay_control::check_rules(&file.policy.rules)?;
+    check_service_addresses(&file.policy.rules, &settings.config.load())?;
     Ok(file)
 }
 
@@ -114,7 +115,7 @@ impl ClusterPolicyRequests {
                     shadow: self.shadow_policy(&self.writer.current()),
                 })))
             }
-            PolicyRequest::Shadow { text: Some(text) } => self.start_shadow(parse(&text)?).await,
+            PolicyRequest::Shadow { text: Some(text) } => self.start_shadow(parse(&text, &self.settings)?).await,
             PolicyRequest::Shadow { text: None } => self.stop_shadow().await,
             PolicyRequest::EnforceShadow { revision, confirm_s } => self.enforce_shadow(revision, confirm_s).await,
         }
@@ -135,7 +136,7 @@ impl ClusterPolicyRequests {
     async fn apply(&self, text: String, confirm_s: Option<u32>) -> Result<Response, ApiError> {
         // An error in the request is named before a missing right.
         check_trial(confirm_s)?;
-        parse(&text)?;
+        parse(&text, &self.settings)?;
         self.check_right()?;
 
         let changes = ChangeSet {
@@ -383,6 +384,17 @@ impl DefinitionArea for ClusterPolicyRequests {
             }
 
             let key = stored::key();
+            // A command's rules have been checked, and a rollback or a confirmation writes none.
+            let is_written = proposal.source == ChangeSource::File && !review.edits.is_empty();
+            let written = proposal
+                .changes
+                .get(&key)
+                .filter(|_| is_written)
+                .and_then(|text| text.as_deref()?.parse::<PolicySet>().ok());
+            if let Some(Err(error)) = written.map(|it| check_service_addresses(&it.rules, &self.settings.config.load()))
+            {
+                review.refuse(&key, None, error);
+            }
             match self.check_role() {
                 Ok(()) => review.notes.extend(self.rule_notes(proposal)),
                 Err(error) => review.refuse(&key, None, error),

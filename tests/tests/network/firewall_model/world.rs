@@ -50,8 +50,9 @@ fn addresses_on(lab: &Lab, host: &str, interface: &str) -> Result<[IpAddr; 2]> {
 }
 
 /// Starts `h1` and `h2` as a cluster, beside three machines without a daemon.
-fn start_cluster(subject: &str, binaries: Binaries, encapsulation: &str) -> Result<Certified> {
-    let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(5), binaries)?;
+fn start_cluster(subject: &str, [of_h1, of_h2]: [Binaries; 2], encapsulation: &str) -> Result<Certified> {
+    let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(5), of_h1)?;
+    lab.install("h2", of_h2)?;
     let mut config = format!(
         "[overlay]\nencapsulation = \"{encapsulation}\"\ntrusted_underlay = [\"192.0.2.0/24\", \"2001:db8::/64\"]\n"
     );
@@ -115,7 +116,8 @@ fn connect_foreign_peer(lab: &Lab, device_file: &str) -> Result<Laptop> {
 }
 
 impl World {
-    pub(super) fn start(subject: &str, binaries: Binaries, encapsulation: &'static str) -> Result<World> {
+    /// Starts it with these programs on `h1` and `h2`.
+    pub(super) fn start(subject: &str, binaries: [Binaries; 2], encapsulation: &'static str) -> Result<World> {
         let cluster = start_cluster(subject, binaries, encapsulation)?;
         let lab = &cluster.lab;
         let (mut addresses, mut namespaces) = (BTreeMap::new(), BTreeMap::new());
@@ -169,20 +171,30 @@ impl World {
         Ok(world)
     }
 
-    /// Waits until the hosts use their encapsulation, and know each other's addresses and the service.
+    /// Whether the trace of a container's call has a text.
+    fn trace_says(&self, from: Machine, to: Address, family: Family, text: &str) -> Option<()> {
+        let [source, target] = [Address::Of(from), to].map(|address| self.address(address, family).to_string());
+        let output = self.lab().ctl(name_of(from.host()?), &["trace", &source, &target, "--port", "22"]).ok()?;
+        String::from_utf8_lossy(&output.stdout).contains(text).then_some(())
+    }
+
+    /// Waits until the hosts have proven their underlay addresses to each other.
+    pub(super) fn wait_for_proofs(&self) -> Result<()> {
+        for &family in self.families() {
+            for (from, to) in [(WEB, Host::H2), (GUEST, Host::H1)] {
+                wait_for("a proof", MAX_WAIT, || self.trace_says(from, Address::Underlay(to), family, "has proven"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the hosts use their encapsulation, and know the service, the network and the device.
     fn wait_until_settled(&self) -> Result<()> {
-        let says = |host, from, to, family, text: &str| {
-            let (from, to) = (self.address(Address::Of(from), family), self.address(to, family));
-            let output = self.lab().ctl(host, &["trace", &from.to_string(), &to.to_string(), "--port", "22"]).ok()?;
-            String::from_utf8_lossy(&output.stdout).contains(text).then_some(())
-        };
         let is_settled = || {
             for &family in self.families() {
-                says("h1", WEB, Address::Underlay(Host::H2), family, "has proven")?;
-                says("h2", GUEST, Address::Underlay(Host::H1), family, "has proven")?;
-                says("h2", GUEST, Address::Service, family, "to the container db")?;
-                says("h2", GUEST, Address::Of(Machine::Network), family, "into the network")?;
-                says("h2", GUEST, Address::Of(Machine::Device), family, "device:laptop")?;
+                self.trace_says(GUEST, Address::Service, family, "to the container db")?;
+                self.trace_says(GUEST, Address::Of(Machine::Network), family, "into the network")?;
+                self.trace_says(GUEST, Address::Of(Machine::Device), family, "device:laptop")?;
             }
             let uses_it = |host, other| {
                 self.cluster.peer(host, other).filter(|peer| peer.encapsulation.to_string() == self.encapsulation)
