@@ -122,6 +122,12 @@ pub(super) fn shadow(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, 
     }
 }
 
+/// The warning for a shadow policy that cannot be enforced. Its findings do not say what it would allow again.
+pub(super) fn outdated_warning(shadow: &ShadowPolicy) -> Option<String> {
+    let ApiError { why, next, .. } = shadow.refusal.as_ref()?;
+    Some(format!("The shadow policy cannot be enforced, because {why}. To go on, {next}"))
+}
+
 fn seconds(span: Duration) -> u32 {
     u32::try_from(span.as_secs()).unwrap_or(u32::MAX)
 }

@@ -223,7 +223,7 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> CliRe
 /// Completes the shadow policy from its findings, or else the active policy from the recording.
 pub(super) fn suggest_missing(context: &mut Context<'_>) -> CliResult {
     let shadow = super::cluster_policy::shadow(context)?;
-    let outdated = shadow.as_ref().and_then(super::shadow::outdated_warning);
+    let outdated = shadow.as_ref().and_then(super::cluster_policy::outdated_warning);
     let (revision, current) = match shadow {
         Some(shadow) => (Some(shadow.revision), shadow.text),
         None => (None, current_text(context)?),

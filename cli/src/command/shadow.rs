@@ -32,7 +32,7 @@ pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> CliRes
 
 pub(super) fn list(context: &mut Context<'_>) -> CliResult {
     let (shadow, mut fetched, replay) = findings(context)?;
-    fetched.gaps.extend(outdated_warning(&shadow));
+    fetched.gaps.extend(cluster_policy::outdated_warning(&shadow));
     recording::report(context, "policy-shadow", replay, &fetched, "no flow would have been refused")
 }
 
@@ -47,12 +47,6 @@ pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> C
     }
     fetched.gaps.iter().for_each(|gap| context.output.warn(gap));
     Ok(code)
-}
-
-/// The warning for a shadow policy that cannot be enforced. Its findings do not say what it would allow again.
-pub(super) fn outdated_warning(shadow: &ShadowPolicy) -> Option<String> {
-    let ApiError { why, next, .. } = shadow.refusal.as_ref()?;
-    Some(format!("The shadow policy cannot be enforced, because {why}. To go on, {next}"))
 }
 
 fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecordings, ReplayReport), CliError> {

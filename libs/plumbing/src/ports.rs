@@ -360,14 +360,20 @@ mod tests {
             vec![(6, ip("10.42.1.1"), 8080)],
             vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")],
         );
-        assert_eq!(found, keep.with_leads([((6, ip("10.42.1.1"), 8080), local.port.target)].into()));
+        let at_host = |port| (6, ip("10.42.1.1"), port);
+        let on_underlay = [((at_host(8080), None), local.port.target), ((at_host(8081), None), remote.port.target)];
+        let keep = keep.with_leads([(at_host(8080), local.port.target)].into());
+        assert_eq!(found, keep.with_underlay_leads(on_underlay.into()));
+        let bound_to = |address| [((at_host(8080), Some(ip(address))), local.port.target)].into();
         let elsewhere = publication(Some("192.0.2.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&elsewhere.port].into_iter(), &config.host_addresses, service_addresses(&config));
         let sources = vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")];
-        assert_eq!(found, PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), true)], vec![], sources.clone()));
+        let keep = PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), true)], vec![], sources.clone());
+        assert_eq!(found, keep.with_underlay_leads(bound_to("192.0.2.1")));
         let at_home = publication(Some("127.0.0.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&at_home.port].into_iter(), &config.host_addresses, service_addresses(&config));
-        assert_eq!(found, PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), false)], vec![], sources));
+        let keep = PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), false)], vec![], sources);
+        assert_eq!(found, keep.with_underlay_leads(bound_to("127.0.0.1")));
     }
 
     #[test]

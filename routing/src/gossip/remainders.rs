@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use blake2::{Blake2s256, Digest};
 use overlay_wire::gossip::edge::PublishedTable;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
-use overlay_wire::gossip::weak_labels::is_weak_key;
 use overlay_wire::gossip::{LabelSet, RecordKind, WeakLabels};
+use overlay_wire::policy::weak_labels::is_weak_key;
 use overlay_wire::service::Instance;
 
 /// The key of the label, or of the metadata, whose value names the remainder.

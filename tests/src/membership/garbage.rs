@@ -29,7 +29,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay =
         Overlay::start(&lab_name("garbage"), run.binaries.clone(), &HostSpec::numbered(3), 1, "ipip", |_| {})?;
     let stranger = overlay.lab.host("h3")?.view().clone();
-    ip(&format!("-n {} addr add {STRANGER}/32 dev eth0", stranger.namespace()))?;
+    // An address on an interface would be listed as the member's, and get the probe that proves it.
+    ip(&format!("-n {} route add local {STRANGER}/32 dev lo", stranger.namespace()))?;
     ip(&format!("-n {} route replace {STRANGER}/32 dev h3", overlay.lab.switch().namespace()))?;
     let count = "table ip garbage { counter answers { }\n  chain in { type filter hook prerouting priority -300;";
     nft(stranger.namespace(), &format!("{count}\n    ip daddr {STRANGER} counter name answers\n  }}\n}}"))?;

@@ -205,8 +205,8 @@ fn ways<'a>(overlay: &'a Overlay, outside: &'a View, ipv4: bool) -> Vec<Way<'a>>
         way(&overlay.container("h1c2").view, card, Some(service), Some(host), "a neighbour"),
         way(&overlay.container("h1c2").view, host, Some(service), Some(host), "a neighbour by the gateway"),
         way(&overlay.container("h1c1").view, card, Some(service), Some(host), "the container itself"),
-        // The other host lets its containers out with its own address.
-        way(&overlay.container("h2c1").view, card, Some(other_card), Some(host), "a container of another host"),
+        // Its call comes through the tunnel, like one to the host's overlay address.
+        way(&overlay.container("h2c1").view, card, Some(host), Some(host), "a container of another host"),
     ];
     if ipv4 {
         let loopback = "127.0.0.1".parse().unwrap();
@@ -271,7 +271,7 @@ fn ipv6_port_leads_to_containers_here_and_on_another_host_from_everywhere() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
+fn port_is_open_to_the_outside_unless_a_rule_or_default_deny_closes_it() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let _tidy = Tidy(&overlay);
@@ -285,13 +285,15 @@ fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
     assert!(ask_tcp(neighbour, target).is_some(), "members may talk");
     apply(&overlay, "h1", "deny", &[]);
     ctl(&overlay, "h1", &format!("nat publish 7211 {target}"));
-    assert!(ask_tcp(&outside, public).is_some());
-    assert!(ask_tcp(neighbour, public).is_some(), "by the host's address the port is open");
+    check_closed(&overlay, &outside, public).expect("`default deny` closes a published port");
     check_closed(&overlay, neighbour, target).expect("publishing opens no way between containers");
     let host = overlay.lab.host("h1").unwrap().view();
-    assert!(ask_tcp(host, public).is_some(), "the host itself");
     let in_kernel = Denial::in_kernel(host, "inet overlay-host", &[" drop"]);
     in_kernel.of_access(host.namespace(), target).expect("the host, not by the port");
+    apply(&overlay, "h1", "members", &[]);
+    for (caller, what) in [(&outside, "the outside"), (neighbour, "a neighbour"), (host, "the host itself")] {
+        assert!(ask_tcp(caller, public).is_some(), "{what}");
+    }
     apply(&overlay, "h1", "members", &["deny tcp/81 from 192.0.2.0/24 to any"]);
     check_closed(&overlay, &outside, public).expect("a rule decides over a published port");
     apply(&overlay, "h1", "members", &[]);

@@ -13,13 +13,10 @@ use crate::gossip::body::BodyError;
 use crate::gossip::chunks::ChunkPlacement;
 use crate::gossip::document::ShardLimits;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
+pub use crate::policy::{LabelSet, MAX_LABELS, MAX_LABELS_BYTES};
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
 const VERSION: u8 = 1;
-/// The most labels of one container.
-pub const MAX_LABELS: usize = 128;
-/// The maximum size of one container's labels: keys and values, plus two bytes per label.
-pub const MAX_LABELS_BYTES: usize = 8192;
 /// The most labels of one container in a record, and their size. Further labels travel in a document.
 const RECORD_LABEL_LIMITS: (usize, usize) = (16, 512);
 const SHARDS: ShardLimits = ShardLimits::known(RecordKind::IDENTITIES);
@@ -27,9 +24,6 @@ const SHARDS: ShardLimits = ShardLimits::known(RecordKind::IDENTITIES);
 const MAX_GROUPS: usize = 128;
 /// The most addresses of one group.
 const MAX_ADDRESSES: usize = 255;
-
-/// The labels of one container, by key. In a daemon's tables it also holds the [weak ones](super::weak_labels).
-pub type LabelSet = BTreeMap<String, String>;
 
 /// The labels of containers, by address.
 pub type LabelsByAddress = BTreeMap<IpAddr, LabelSet>;

@@ -25,12 +25,12 @@ pub mod services;
 pub mod sites;
 pub mod trace;
 pub mod underlay;
-pub mod weak_labels;
 pub mod zone;
 
 #[cfg(test)]
 mod tests;
 
+pub use crate::policy::weak_labels::WeakLabels;
 pub use crate::{codec, grant};
 pub use body::{BodyError, HostBody, RouteAnnouncement, RoutesBody};
 pub use codec::DecodeError;
@@ -45,5 +45,4 @@ pub use query::{QueryMessage, QueryPart};
 pub use record::{Record, RecordKey, RecordKind};
 pub use services::ServicesBody;
 pub use trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
-pub use weak_labels::WeakLabels;
 pub use zone::HostZone;

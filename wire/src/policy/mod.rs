@@ -22,6 +22,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 mod warning;
+pub mod weak_labels;
 mod wrapped;
 
 pub use fault::RuleFault;
@@ -40,6 +41,13 @@ pub const MAX_RULE_BYTES: usize = 2048;
 pub const MAX_PORT_RANGES: usize = 64;
 /// The longest host, service or rule name and label key or value, in bytes (a DNS label has 63).
 pub const MAX_NAME_BYTES: usize = 63;
+/// The most labels of one container.
+pub const MAX_LABELS: usize = 128;
+/// The maximum size of one container's labels: keys and values, plus two bytes per label.
+pub const MAX_LABELS_BYTES: usize = 8192;
+
+/// The labels of one container, by key. In a daemon's tables it also holds the [weak ones](weak_labels).
+pub type LabelSet = std::collections::BTreeMap<String, String>;
 
 /// One line of the packet filter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DefaultPolicy;
 use crate::Prefix;
-use crate::gossip::WeakLabels;
+use crate::policy::weak_labels::WeakLabels;
 
 type LabelMap = BTreeMap<String, String>;
 

@@ -52,7 +52,7 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         policy: CompiledPolicy::compile(&policy, &|_: &str| None),
         revision: 1,
         peers: vec![peer],
-        local: LocalAddresses::default(),
+        local: LocalAddresses { pool: vec![prefix("10.42.0.0/16")], ..LocalAddresses::default() },
         rates: overlay_dataplane::RateTable::default(),
         egress: Default::default(),
     };

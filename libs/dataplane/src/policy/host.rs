@@ -13,8 +13,7 @@ use overlay_wire::policy::{
     DefaultPolicy, FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector,
 };
 
-use super::host_rule::{HostRule, LocalEnds, is_label, within_containers};
-use super::hosts::names_host;
+use super::host_rule::{HostRule, LocalEnds, is_host, is_label, within_containers};
 use super::pod_policy::{CompiledPodPolicy, KernelPath, PodGroup, PodsOnNode};
 use super::selector::{AddressSet, is_suspended};
 use super::{
@@ -456,11 +455,6 @@ impl HostPolicy {
         };
         default::decide(self.default, protocol, from, to).0
     }
-}
-
-/// Whether a selector, which has resolved to `addresses`, names this host.
-pub(super) fn is_host(selector: &Selector, addresses: &AddressSet, containers: &[Prefix]) -> bool {
-    names_host(selector) && containers.iter().any(|own| addresses.contains(own.host_address()))
 }
 
 /// This host's blocks of internal networks.

@@ -4,9 +4,10 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::weak_labels::real_and_weak;
+use overlay_wire::policy::weak_labels::real_and_weak;
 use overlay_wire::policy::{FilterAction, FilterRule, PolicySet, PortRange, RuleOptions, RuleProtocol, Selector};
 
+use super::hosts::names_host;
 use super::selector::{AddressSet, resolve};
 use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver};
 
@@ -149,4 +150,9 @@ pub(super) fn within_containers(addresses: &AddressSet, containers: &[Prefix]) -
             AddressSet::Prefixes(prefixes.iter().copied().filter(own).collect())
         }
     }
+}
+
+/// Whether a selector, which has resolved to `addresses`, names this host.
+pub(super) fn is_host(selector: &Selector, addresses: &AddressSet, containers: &[Prefix]) -> bool {
+    names_host(selector) && containers.iter().any(|own| addresses.contains(own.host_address()))
 }

@@ -14,7 +14,7 @@ use overlay_routing::address_labels::AddressLabels;
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::LabelSet;
-use overlay_wire::gossip::weak_labels::real_and_weak;
+use overlay_wire::policy::weak_labels::real_and_weak;
 use overlay_wire::policy::{FilterAction, FilterRule, Selector};
 
 use super::bits::RuleBits;

@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn what_is_behind_a_host_is_in_no_network() {
-        let policy = policy("default members");
+        // Under `members`, it needs a rule to call in.
+        let policy = policy("default open");
         let behind = (BEHIND, EndClass::Behind);
         for container in [WEB, DEFAULT] {
             assert_eq!(decide(&policy, (container, EndClass::Member), behind).0, FilterAction::Allow, "{container}");

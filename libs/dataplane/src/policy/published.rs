@@ -13,9 +13,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::policy::{DefaultPolicy, FilterAction};
 
-use super::pod_policy::{FlowAge, TRANSLATOR_PORTS};
+use super::learned_names::FlowAge;
 use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse};
 use crate::end::EndClass;
+
+/// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
+pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
 
 /// One published port: protocol, address, port.
 pub type OpenPort = (u8, IpAddr, u16);

@@ -8,8 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{DefaultPolicy, FilterAction, FilterRule, PolicySet, RuleOptions, Selector};
 
-use super::host::is_host;
-use super::host_rule::{HostRule, LocalEnds, within_containers};
+use super::host_rule::{HostRule, LocalEnds, is_host, within_containers};
 use super::selector::{AddressSet, is_suspended};
 use super::{FilterDecision, FlowTuple, HostResolver, merge_port_ranges, published};
 

@@ -244,8 +244,10 @@ impl Case {
     fn passes_guard(self) -> bool {
         let Self { caller, way, guard, .. } = self;
         let comes_by_tunnel = caller.host() != "h1" || caller == Caller::Foreign;
+        // A container's call to another host's own address goes through the tunnel.
+        let is_carried = way == Way::PublishedOnSegment && caller.is_guest();
         let is_seen = match way {
-            Way::PublishedOnSegment => !comes_by_tunnel,
+            Way::PublishedOnSegment => !comes_by_tunnel || is_carried,
             _ => !way.is_site(),
         };
         let has_overlay_source = caller.network().is_some() || way.is_in_overlay();
@@ -254,7 +256,7 @@ impl Case {
             Guard::ToAddress | Guard::OnlyDomains | Guard::ToService | Guard::DeniedRequest => false,
             Guard::FromLabel | Guard::FromService | Guard::FromProject => !(caller.is_guest() && is_seen),
             // No proxy could check the requests on this way.
-            Guard::AllowedRequest => !(way == Way::PublishedInOverlay && comes_by_tunnel),
+            Guard::AllowedRequest => !((way == Way::PublishedInOverlay || is_carried) && comes_by_tunnel),
             Guard::Private => way == Way::SiteAtProxy,
             Guard::Sources => !has_overlay_source,
             Guard::DenySources => !has_overlay_source || caller.is_foreign(),

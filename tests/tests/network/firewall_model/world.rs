@@ -106,11 +106,12 @@ fn connect_foreign_peer(lab: &Lab, device_file: &str) -> Result<Laptop> {
     let setting = |key| Laptop::setting(device_file, key);
     let file = format!(
         "[Interface]\nPrivateKey = {}\nAddress = {v4}/32, {v6}/128\nListenPort = 51820\nMTU = 1280\n\
-         [Peer]\nPublicKey = {}\nEndpoint = {}\nAllowedIPs = {}\n",
+         [Peer]\nPublicKey = {}\nEndpoint = {}\nAllowedIPs = {}, {}\n",
         private_key.trim(),
         shell(lab, "h1", "wg pubkey < /run/overlay/wireguard.key")?.trim(),
         setting("Endpoint")?,
         setting("AllowedIPs")?,
+        NETWORK.join(", "),
     );
     Laptop::up(lab.view("h5")?.namespace(), &file)
 }

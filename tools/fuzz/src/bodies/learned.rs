@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::learned::{DeliveredPacket, LearnedTable, LocalPod, MAX_POD_ENTRIES, TrustedDns};
-use overlay_dataplane::{Engine, EngineLimits, OwnerLocation, PacketTables, ReplyBuffer};
+use overlay_dataplane::{Engine, EngineLimits, LocalAddresses, OwnerLocation, PacketTables, ReplyBuffer};
 use overlay_routing::fib::Fib;
 use overlay_wire::packet::{Headers, protocol};
 
@@ -56,9 +56,11 @@ fn asking(now: Instant) -> (LearnedTable, Engine) {
     let servers = [protocol::UDP, protocol::TCP].map(|protocol| (protocol, SocketAddr::from((SERVER, 53))));
     table.set_dns(TrustedDns { servers: servers.into(), service_ranges: Vec::new() });
     table.set_pods([LocalPod { id: "pod".to_owned(), addresses: vec![IpAddr::from(POD)] }].into());
-    let owners = Fib::build(vec![("10.42.1.0/24".parse().expect("a prefix"), OwnerLocation::Local)]);
+    let subnet = "10.42.1.0/24".parse().expect("a prefix");
+    let owners = Fib::build(vec![(subnet, OwnerLocation::Local)]);
+    let local = LocalAddresses { pool: vec![subnet], ..LocalAddresses::default() };
     let (tables, mut engine) = (
-        PacketTables { owners, ..PacketTables::default() },
+        PacketTables { owners, local, ..PacketTables::default() },
         Engine::new(EngineLimits { conntrack_entries: 64 }, [1; 16], now),
     );
     for (protocol, payload) in [(protocol::UDP, udp(TO_SERVER, &[])), (protocol::TCP, tcp(TO_SERVER, 0, 0x02, &[]))] {

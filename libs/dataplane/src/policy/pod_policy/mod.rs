@@ -34,9 +34,8 @@ pub use rule_list::RuleRef;
 
 use super::FlowTuple;
 pub use super::learned_names::{FlowAge, LearnedNames};
+pub use super::published::TRANSLATOR_PORTS;
 
-/// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
-pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
 /// How many addresses at the start of a node's prefix are the node's own.
 const RESERVED_ADDRESSES: u128 = 4;
 

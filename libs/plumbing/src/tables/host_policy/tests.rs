@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use overlay_dataplane::policy::HostResolver;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, EndClass, FlowTuple};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, EndClass, FlowTuple, UnderlayTable};
 use overlay_routing::address_labels::{AddressLabels, HostLabels};
 use overlay_wire::HostId;
 use overlay_wire::gossip::LabelSet;
@@ -33,7 +33,7 @@ fn hosts(name: &str) -> Option<Vec<Prefix>> {
 /// Containers whose labels are pending.
 const AWAITED: [&str; 2] = ["10.42.1.6", "fd42:0:0:1::6"];
 
-/// The same, with labels of two containers and of the host.
+/// The same, with labels of some containers.
 struct Known(AddressLabels);
 
 impl HostResolver for Known {
@@ -52,10 +52,16 @@ fn known() -> Known {
         let addresses = list.iter().map(|text| (text.parse().unwrap(), Arc::clone(&web))).collect();
         Arc::new(HostLabels { addresses })
     };
-    let own = host(&["10.42.1.1", "10.42.1.4", "10.42.1.5", "fd42:0:0:1::4"]);
+    let own = host(&["10.42.1.4", "10.42.1.5", "fd42:0:0:1::4"]);
     let hosts = [(None, own), (Some(HostId([2; 16])), host(&["10.42.2.5"]))];
     let awaited = AWAITED.map(|address| Prefix::host(address.parse().unwrap()));
     Known(AddressLabels::new(hosts.into(), awaited.to_vec()))
+}
+
+/// The packet filter for the same policy. It knows that the host is the same at all its addresses.
+fn compiled(set: &PolicySet) -> CompiledPolicy {
+    let own = config(Path::new("/nowhere")).host_addresses;
+    CompiledPolicy::compile(set, &known()).with_underlay(UnderlayTable::new(own, []))
 }
 
 fn script_of(set: &PolicySet) -> String {
@@ -267,6 +273,8 @@ impl Ruleset {
                     }
                     return None;
                 }
+                // It only notes a refusal for `flow watch`.
+                "update" => return None,
                 "ct" => match next() {
                     "state" => self.any(tokens, |value| value == packet.state),
                     "direction" => next() == packet.direction,
@@ -451,7 +459,7 @@ proptest! {
         ),
     ) {
         let set = PolicySet { default, rules };
-        let compiled = CompiledPolicy::compile(&set, &known());
+        let compiled = compiled(&set);
         let ruleset = Ruleset::read(&script_of(&set));
         for ((container, host), opened_by_host, protocol, port) in flows {
             let (host_direction, src, dst) = if opened_by_host {
@@ -566,15 +574,10 @@ fn rule_that_logs_does_so_once_for_a_flow_it_allows_and_for_each_packet_it_refus
 
 #[test]
 fn equal_lists_are_one_set() {
-    let set: PolicySet = "allow tcp/80,443 from host:h1 to any\nallow udp/443,80 from host:h1 to any".parse().unwrap();
+    let set: PolicySet = "allow tcp/80,443 from any to app=web\nallow udp/443,80 from any to app=web".parse().unwrap();
     let text = script_of(&set);
-    assert_eq!(text.matches("  set list").count(), 2, "{text}");
-    for set in [
-        "type ipv4_addr; flags interval; elements = { 10.42.1.0/24, 192.0.2.0/24 } }",
-        "type inet_service; elements = { 80, 443 } }",
-    ] {
-        assert_eq!(text.matches(set).count(), 1, "{set} in {text}");
-    }
+    assert_eq!(text.matches("type inet_service; elements = { 80, 443 } }").count(), 1, "{text}");
+    assert!(text.matches("ct reply proto-src @list").count() >= 2, "{text}");
 }
 
 #[test]

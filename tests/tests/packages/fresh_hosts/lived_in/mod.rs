@@ -147,8 +147,8 @@ fn is_asked_for(way: &Way) -> bool {
         ("host-overlay0", 8500) => is_overlay,
         ("host-overlay0", 8080 | 5442) => is_overlay || from == "member",
         (_, 8080) => from != "internal",
-        // The owner's rule is about IPv4 on the first card.
-        (_, 5442) => from != "internal" && !(*is_ipv4 && (is_far(from) || from == "stranger")),
+        // The owner's rule is about IPv4 on the first card. The member's calls come through the tunnel, as at the overlay address.
+        (_, 5442) => from != "internal" && !(*is_ipv4 && (from == "device" || from == "stranger")),
         _ => false,
     }
 }

@@ -98,7 +98,7 @@ proptest! {
         let (set, config) = (PolicySet { default, rules }, config(Path::new("/nowhere")));
         let pod_policy = Arc::new(pod_policy_of(policies, &APPS));
         let node = KubernetesNode { pods: config.own_prefixes.clone(), addresses: own_addresses() };
-        let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_pod_policy(Some(pod_policy.clone()));
+        let compiled = compiled(&set).with_node(Some(node)).with_pod_policy(Some(pod_policy.clone()));
         let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &ClusterNetworks::default());
         let ruleset = Ruleset::read(&script(&config, &policy.with_pod_policy(&pod_policy, &own_addresses())));
         let mut seen = HashSet::new();

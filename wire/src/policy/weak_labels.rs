@@ -11,8 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::identities::{LabelSet, MAX_LABELS, MAX_LABELS_BYTES};
-use crate::policy::is_label;
+use super::{LabelSet, MAX_LABELS, MAX_LABELS_BYTES, is_label};
 
 /// The entry that stands for every label.
 const EVERY: &str = "*=*";
