@@ -1,4 +1,5 @@
-//! Finds the labels with which Traefik or caddy-docker-proxy would guard a container. They have no effect here, so `status` warns.
+//! Finds the labels with which Traefik or caddy-docker-proxy would guard a container. They have no effect here, so its site is closed
+//! until it has a guard of its own.
 //!
 //! A *guard* keeps some clients out, for example by a login or by their address.
 //! Middleware that is defined elsewhere counts as a guard, because its name proves nothing.

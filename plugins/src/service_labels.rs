@@ -65,6 +65,11 @@ pub(crate) fn select(labels: &BTreeMap<String, String>) -> BTreeMap<String, Stri
     selected.extend(labels.get(DOUBT_KEY).map(|why| (DOUBT_KEY.to_owned(), why.clone())));
     selected.extend(foreign_guards::summary(labels));
     if let Some(misspelt) = labels.keys().find(|key| is_misspelt_guard(key)) {
+        // The first note keeps the container from claiming a name, and the second closes a defined site that has no guard.
+        selected.insert(
+            DOUBT_KEY.to_owned(),
+            format!("the label {} looks like a guard, but lacks {PREFIX}", shown(misspelt)),
+        );
         selected.insert(FOREIGN_GUARDS_META.to_owned(), format!("{}, which lacks {PREFIX}", shown(misspelt)));
     }
     selected

@@ -124,6 +124,9 @@ pub(crate) struct SettingArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
+    /// Name a guard that other sites or a wider name may lose.
+    #[arg(long, value_name = "KEY")]
+    pub(crate) unset: Vec<String>,
     /// Its name.
     pub(crate) name: String,
     #[command(flatten)]

@@ -6,21 +6,21 @@ mod update;
 
 use std::path::Path;
 
-use overlay_control::api::{ApiError, Done, ServiceInfo, call};
+use overlay_control::api::{ApiError, Done, NamedKeys, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::key_named;
 use overlay_definitions::http::{entry_key, texts};
 use overlay_definitions::{Definition, DefinitionSet, file};
-use overlay_routes::ValidationError;
 use overlay_routes::site::{self, KeyTable};
+use overlay_routes::{ValidationError, closed};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
 pub(super) use self::current::{CurrentDefinitions, to_json};
 pub(super) use self::files::read_text;
-pub(super) use self::update::{UpdateOutcome, read_current, send, update};
+pub(super) use self::update::{UpdateOutcome, read_current, send, update, update_naming};
 use super::{Context, not_listed};
-use crate::args::TrialArgs;
+use crate::args::{RemoveArgs, TrialArgs};
 use crate::output::{CliError, CliResult};
 
 /// A definition with its keys.
@@ -74,6 +74,14 @@ impl<'a> KeyEdits<'a> {
         Ok(Self { set, unset })
     }
 
+    /// The keys that the options mention.
+    pub(super) fn named_keys(&self) -> NamedKeys {
+        let mut named = unset_keys(self.unset);
+        named.set.extend(self.set.iter().flat_map(KeyTable::keys).cloned());
+        named.in_rules.extend(self.set.iter().flat_map(closed::rules).flat_map(KeyTable::keys).cloned());
+        named
+    }
+
     /// Takes keys away, then sets the others, and returns the definition's text.
     pub(super) fn apply(&self, mut table: KeyTable) -> String {
         for key in self.unset {
@@ -89,6 +97,11 @@ impl<'a> KeyEdits<'a> {
         }
         site::text(table)
     }
+}
+
+fn unset_keys(keys: &[String]) -> NamedKeys {
+    let unset = keys.iter().filter_map(|key| key.split('.').next()).map(str::to_owned).collect();
+    NamedKeys { unset, ..NamedKeys::default() }
 }
 
 /// The starting point of a command's edit.
@@ -127,24 +140,25 @@ pub(super) fn set_list(table: &mut KeyTable, key: &str, values: &[impl ToString]
     }
 }
 
-/// Gives one definition the text that `edit` returns, and prints the outcome. See [`update()`].
+/// Gives one definition the text that `edit` returns, and prints the outcome. It may remove no guard but those that are `named`.
 pub(super) fn write(
     context: &mut Context<'_>,
     key: &DefinitionId,
     trial: &TrialArgs,
+    named: &NamedKeys,
     done: &str,
     edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Option<String>, CliError>,
 ) -> CliResult {
-    let updated = update(context, std::slice::from_ref(key), trial.confirm, |context, current| {
+    let updated = update_naming(context, std::slice::from_ref(key), trial.confirm, Some(named), |context, current| {
         Ok(vec![current.change(key, edit(context, current)?)])
     })?;
     context.print_change(updated.into_done(done), done)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, kind: DefinitionKind, name: &str, trial: &TrialArgs) -> CliResult {
-    let key = key(kind, name)?;
+pub(super) fn remove(context: &mut Context<'_>, kind: DefinitionKind, args: &RemoveArgs) -> CliResult {
+    let key = key(kind, &args.name)?;
     let done = format!("the {} {} is removed", kind.noun(), key.name);
-    write(context, &key, trial, &done, |_, _| Ok(None))
+    write(context, &key, &args.trial, &unset_keys(&args.unset), &done, |_, _| Ok(None))
 }
 
 /// Prints an answer whose notes follow the line of success instead of replacing it.

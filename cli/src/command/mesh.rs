@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::Args as _;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
-    ApiError, DefinitionChange, MESH_NAME, MeshRunState, MeshServiceInfo, MeshStatus, ServiceInfo, call,
+    ApiError, DefinitionChange, MESH_NAME, MeshRunState, MeshServiceInfo, MeshStatus, NamedKeys, ServiceInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::misplaced_key;
@@ -34,9 +34,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: MeshCommand) -> CliResult {
         MeshCommand::Set(SettingArgs { set, unset, trial }) => {
             let key = definition::key(DefinitionKind::MESH, mesh::NAME)?;
             let settings = KeyEdits::parse(DefinitionKind::MESH, &set, &unset)?;
-            return definition::write(context, &key, &trial, "the mesh's settings are active", |_, current| {
-                Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
-            });
+            return definition::write(
+                context,
+                &key,
+                &trial,
+                &NamedKeys::default(),
+                "the mesh's settings are active",
+                |_, current| Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default()))),
+            );
         }
         MeshCommand::Attach(netns) => {
             proxy::attach(

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::definition::{self, CurrentDefinitions, DefinitionDraft, EditBase, KeyEdits};
 use super::{Context, endpoint, not_listed};
-use crate::args::{ProxyArgs, ProxyCommand, RemoveArgs};
+use crate::args::{ProxyArgs, ProxyCommand};
 use crate::output::{CliError, CliResult};
 use crate::table::TextTable;
 use crate::units;
@@ -44,9 +44,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
     match verb {
         ProxyCommand::Add(args) => return define(context, EditBase::Empty, &args),
         ProxyCommand::Set(args) => return define(context, EditBase::Active, &args),
-        ProxyCommand::Rm(RemoveArgs { name, trial }) => {
-            return definition::remove(context, DefinitionKind::PROXY, &name, &trial);
-        }
+        ProxyCommand::Rm(args) => return definition::remove(context, DefinitionKind::PROXY, &args),
         ProxyCommand::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
@@ -90,6 +88,8 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliRe
     let settings = KeyEdits::parse(DefinitionKind::PROXY, &args.settings.set, &args.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
+    let named = settings.named_keys();
+
     let text_with = |hosts: &[String], current: &CurrentDefinitions| {
         let mut table = match start {
             EditBase::Empty => KeyTable::new(),
@@ -116,9 +116,10 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliRe
     let has_new_owner = |owners: &[String]| args.hosts.iter().any(|host| owners.contains(host));
     if !owners.is_empty() && !has_new_owner(&owners) && args.settings.trial.confirm.is_none() {
         let both: Vec<String> = owners.iter().take(1).chain(&args.hosts).take(MAX_HOSTS).cloned().collect();
-        let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
-            Ok(vec![current.change(&key, text_with(&both, current)?)])
-        })?;
+        let updated =
+            definition::update_naming(context, std::slice::from_ref(&key), None, Some(&named), |_, current| {
+                Ok(vec![current.change(&key, text_with(&both, current)?)])
+            })?;
         let Done { notes, .. } = updated.into_done(&format!("{} hands the keys of its authorities over", owners[0]));
         notes.iter().for_each(|note| context.output.remark(note));
 
@@ -127,7 +128,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliRe
             std::thread::sleep(HAND_OVER_POLL);
         }
     }
-    definition::write(context, &key, &args.settings.trial, &done, |_, current| text_with(&args.hosts, current))
+    definition::write(context, &key, &args.settings.trial, &named, &done, |_, current| text_with(&args.hosts, current))
 }
 
 fn authority_owners(context: &mut Context<'_>, name: &str) -> Vec<String> {

@@ -6,11 +6,12 @@ mod settings;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, ChangeSource, Done, ProxyRunState, SiteDetail, SiteList, call};
+use overlay_control::api::{ApiError, ChangeSource, Done, KeptGuardInfo, ProxyRunState, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
-use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
+use overlay_definitions::http::texts;
+use overlay_definitions::{Definition, DefinitionSet};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, CertificateSource, KeyTable};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
@@ -20,7 +21,7 @@ use super::cluster_file::submission::{ActiveDefinitions, FileSubmission, PruneSc
 use super::definition::{self, EditBase, KeyEdits};
 use super::retry::retry_if_stale;
 use super::{Context, changes, mesh, not_listed};
-use crate::args::{RemoveArgs, SettingArgs, SiteArgs, SiteCommand, TrialArgs};
+use crate::args::{SettingArgs, SiteArgs, SiteCommand, TrialArgs};
 use crate::output::{CliError, CliResult, Output};
 use crate::table::TextTable;
 use crate::units;
@@ -29,11 +30,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
     match verb {
         SiteCommand::Add(args) => define(context, EditBase::Empty, &args),
         SiteCommand::Set(args) => define(context, EditBase::Active, &args),
-        SiteCommand::Rm(RemoveArgs { name, trial }) => definition::remove(context, DefinitionKind::SITE, &name, &trial),
+        SiteCommand::Rm(args) => definition::remove(context, DefinitionKind::SITE, &args),
         SiteCommand::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
-        SiteCommand::Disallow(RemoveArgs { name, trial }) => {
-            definition::remove(context, DefinitionKind::DELEGATION, &name, &trial)
-        }
+        SiteCommand::Disallow(args) => definition::remove(context, DefinitionKind::DELEGATION, &args),
         SiteCommand::Forget { name } => {
             let done = format!("{name} has only the guards of its definitions and running containers");
             let answer = context.call(call::site::Forget { name })?;
@@ -51,7 +50,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
         SiteCommand::Confirm => changes::end_trials(context, call::site::Confirm, "confirmed"),
         SiteCommand::Rollback => changes::end_trials(context, call::site::Rollback, "rolled back"),
         SiteCommand::Export => {
-            let text = file::emit(&definition::read_http(context, None)?);
+            let mut definitions = definition::read_http(context, None)?;
+            for note in add_kept_guards(context, &mut definitions)? {
+                context.output.warn(&note);
+            }
+            let text = file::emit(&definitions);
             if context.output.json {
                 context.output.object("site-export", &json!({ "text": text }))
             } else {
@@ -70,12 +73,34 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
     }
 }
 
+/// Adds the guards that stopped or displaced containers have left on names, and returns a note for each name.
+pub(super) fn add_kept_guards(context: &mut Context<'_>, all: &mut DefinitionSet) -> Result<Vec<String>, CliError> {
+    // Only names under a site or a delegation can keep any.
+    if !all.keys().any(|key| matches!(key.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION)) {
+        return Ok(Vec::new());
+    }
+
+    let mut notes = Vec::new();
+    for KeptGuardInfo { name, guards, definitions } in context.call(call::site::List)?.kept_guards {
+        if !definitions.is_empty() {
+            notes.push(format!(
+                "{name} keeps {guards}; the file has that as a definition, which `apply` makes permanent"
+            ));
+        }
+        for (key, text) in texts(definitions) {
+            let kept = Definition::parse(&key, &text).map_err(|fault| definition::usage(key.kind, fault))?;
+            all.insert(key, kept);
+        }
+    }
+    Ok(notes)
+}
+
 fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> CliResult {
     let key = definition::key(DefinitionKind::DELEGATION, name)?;
     let settings = KeyEdits::parse(DefinitionKind::DELEGATION, &args.set, &args.unset)?;
     let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
 
-    definition::write(context, &key, &args.trial, &done, |_, current| {
+    definition::write(context, &key, &args.trial, &settings.named_keys(), &done, |_, current| {
         let mut table = current.parse(&key)?.unwrap_or_default();
         definition::set_list(&mut table, "hosts", hosts);
         Ok(Some(settings.apply(table)))
@@ -88,7 +113,10 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SiteArgs) -> CliRes
     let name = &key.name;
     let done = format!("the site {name} is active");
 
-    let code = definition::write(context, &key, &args.settings.trial, &done, |context, current| {
+    let mut named = settings.named_keys();
+    named.set.extend((!args.to.is_empty()).then(|| "to".to_owned()));
+
+    let code = definition::write(context, &key, &args.settings.trial, &named, &done, |context, current| {
         let mut table = match start {
             EditBase::Empty => KeyTable::new(),
             EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
@@ -195,7 +223,12 @@ fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &Tri
 
 fn print_list(output: &mut Output, list: &SiteList) -> Result<(), CliError> {
     if output.json {
-        return output.object("site-list", &json!({ "sites": list.sites, "delegations": list.delegations }));
+        let mut object = json!({ "sites": list.sites, "delegations": list.delegations });
+        if !list.kept_guards.is_empty() {
+            object["kept_guards"] =
+                list.kept_guards.iter().map(|kept| (kept.name.clone(), json!(kept.guards))).collect();
+        }
+        return output.object("site-list", &object);
     }
     let mut table = TextTable::new(&["SITE", "TO", "INSTANCES", "FROM", "CERTIFICATE", "EXPIRES", "NOTE"])
         .with_optional(&["FROM", "EXPIRES"]);
@@ -212,6 +245,10 @@ fn print_list(output: &mut Output, list: &SiteList) -> Result<(), CliError> {
         ]);
     }
     output.table(&table, "no sites")?;
+    let listed: BTreeSet<&String> = list.sites.iter().map(|site| &site.name).collect();
+    for KeptGuardInfo { name, guards, .. } in list.kept_guards.iter().filter(|kept| !listed.contains(&kept.name)) {
+        output.note(&format!("{name} is not served, and keeps {guards} until `overlayctl site forget {name}`"))?;
+    }
     list.delegations
         .iter()
         .try_for_each(|(name, hosts)| output.note(&format!("labels on {} may claim {name}", units::list(hosts))))
@@ -248,6 +285,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), CliError> {
     }));
     fields.extend(site.published_names.iter().map(|name| ("in public logs", name.clone())));
     fields.extend(info.claimed_under.iter().map(|name| ("claimed under", name.clone())));
+    fields.extend(info.guarded_by.iter().map(|definition| ("guarded by", definition.clone())));
     fields.extend(sets.iter().map(|set| ("settings", (*set).to_owned())));
     fields.extend(info.trial_until.map(|until| ("on trial until", until.to_short_string())));
     for (target, it) in pools.iter().flat_map(|(target, pool)| pool.iter().map(move |it| (target, it))) {

@@ -178,7 +178,8 @@ impl DefinitionRequests {
             base: BaseVersion::Any,
             text: self.plain_text(entry),
         });
-        let request = ChangeSet { changes: changes.collect(), trial_ms: None, source: ChangeSource::File };
+        let request =
+            ChangeSet { changes: changes.collect(), trial_ms: None, source: ChangeSource::File, named_keys: None };
         let mut review = DefinitionWriter::review(&areas, &transaction.current, request).await?;
         review.edits.extend(lost.iter().map(|entry| dismissal(entry)));
 

@@ -48,8 +48,8 @@ pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use container_list::{ContainerHealth, ContainerHost, ContainerInfo, ContainerList};
 pub use definition::{
     BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo,
-    DefinitionList, DefinitionRequest, LostVersion, NetworkDefinition, PruneRequest, RunningTrial, SETUP_RECORD,
-    VersionSummary,
+    DefinitionList, DefinitionRequest, LostVersion, NamedKeys, NetworkDefinition, PruneRequest, RunningTrial,
+    SETUP_RECORD, VersionSummary,
 };
 pub use device::{
     DeviceAdded, DeviceDefinition, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest, DeviceStatus, DeviceTunnel,
@@ -105,9 +105,9 @@ pub use policy::{
     PublishedRevision, ShadowPolicy,
 };
 pub use proxy::{
-    CertificateState, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_NEEDED_FILE, PoolInstance,
-    PoolShares, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest, ProxyRunState, ProxyState, ProxyTables, RequestLine,
-    STREAM_NAME, SiteStats, SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, ContainerAccess, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_NEEDED_FILE,
+    PoolInstance, PoolShares, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest, ProxyRunState, ProxyState, ProxyTables,
+    RequestLine, STREAM_NAME, SiteStats, SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
 pub use recording::{RecordingAction, RecordingAnswer, RecordingRequest};
 pub use recovery::{RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, RecoveryReport};
@@ -121,7 +121,8 @@ pub use service::{
     ServiceInfo, ServiceRequest, ServiceResponse,
 };
 pub use site::{
-    ProxyInfo, RefusedDevice, RuleOrigin, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, TapBatch,
+    KeptGuardInfo, ProxyInfo, RefusedDevice, RuleOrigin, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest,
+    TapBatch,
 };
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowTableUsage, HostInfo, OverallHealth, PeerKind, PeerStatus, Status,

@@ -277,9 +277,6 @@ problem_codes! {
     NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
         "Use a newer kernel.";
-    SiteLacksGuard "SITE_LACKS_GUARD" Host Flows
-        "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
-        "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
     OnTrial "ON_TRIAL" Host Flows
         "Yes. A change is rolled back unless somebody confirms it. It is listed under `warnings`, and `status --check` exits with 0."
         "Run `overlayctl changes confirm` or `overlayctl changes rollback`.";
@@ -356,8 +353,11 @@ problem_codes! {
         "Yes, but a container does not get the name that its label claims."
         "Delegate the name with `overlayctl site allow`, or change the label.";
     SiteClosed "SITE_CLOSED" Host Flows
-        "Yes, but a site or one of its paths refuses all requests, because its shared settings or labels cannot be applied."
+        "Yes, but a site or one of its paths refuses all requests, because its guards cannot be applied."
         "Define the missing set with `overlayctl site settings add`, or correct what the message names.";
+    SiteUnguarded "SITE_UNGUARDED" Host Flows
+        "Yes, but this host cannot keep or pass on more [guards of stopped containers](sites.md#guard-persistence)."
+        "Drop those that are no longer needed with `overlayctl site forget`.";
     SiteInstanceIgnored "SITE_INSTANCE_IGNORED" Host Flows
         "Yes, but some instances get no requests, because the site does not name their hosts."
         "If they are yours, add their hosts with `overlayctl site set NAME --hosts`.";
@@ -498,9 +498,6 @@ problem_codes! {
     SiteInstanceFailing "SITE_INSTANCE_FAILING" Fallback Flows
         "Yes, but an instance on this host is unhealthy, and the site's other instances take its requests."
         "Correct the port, the address that the server listens on, or its health check.";
-    SiteUnguarded "SITE_UNGUARDED" Fallback Flows
-        "Yes, but a container has labels that guard it behind Traefik or Caddy, and its site has no guard here."
-        "Name a set with the label `overlay.service.settings`, or add `overlay.service.unguarded=true`.";
     TakeOverFailed "TAKE_OVER_FAILED" Fallback Flows
         "Yes, with the old release and the old settings."
         "Correct what the message names, and [upgrade](../guide/upgrade.md) again.";
@@ -520,7 +517,7 @@ problem_codes! {
         "Yes, but a name [keeps the guard](sites.md#guard-persistence) of a container that has stopped or lost it. It is listed under `warnings`."
         "Start that container. If the name may do without the guard, run `overlayctl site forget NAME`.";
     SitePrivacy "SITE_PRIVACY" Host Flows
-        "Yes, but private sites shut out addresses that they name, or a rule opens all of them to containers. It is listed under `warnings`."
+        "Yes, but private sites shut out addresses that they name. It is listed under `warnings`."
         "Say who may open each site with [`visitors`](sites.md#visitors).";
     OldAuthority "OLD_AUTHORITY" Host Flows
         "Yes, but some clients would let the local authority vouch for any name. It is listed under `warnings`."

@@ -3,23 +3,15 @@
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
+use overlay_routes::admission::ListEntries;
+pub use overlay_routes::admission::NameScope;
 use overlay_routes::matching::describe;
 use overlay_routes::site::SiteSettings;
 use overlay_routes::values::Range;
 use overlay_routes::{Rule, Site};
-use overlay_wire::service::visitor::VisitorEntry;
 
 /// The description of the clients that reach a proxy at its own address.
 const OVERLAY_CLIENTS: &str = "net:default and permitted devices";
-
-/// Where a site's name exists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NameScope {
-    /// In the overlay's domain. Outside clients get only the rules that list them.
-    Inner,
-    /// Anywhere else.
-    Outer,
-}
 
 /// One entry point for each rule of a site, in their order. It has no hosts, and its destinations are as the rule names them.
 #[must_use]
@@ -57,37 +49,58 @@ fn rule_name(site: &str, rule: &Rule) -> String {
 }
 
 fn add_address_restrictions(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule, scope: NameScope) {
-    let visitors = first_names(settings.visitors.iter().map(ToString::to_string));
-    let lists_everybody = settings
-        .visitors
-        .iter()
-        .any(|visitor| matches!(visitor, VisitorEntry::Range(range) if range.is_default_route()));
+    let mut admitted = Vec::new();
+    let mut excepted = String::new();
+    entry_point.openness = Openness::Anybody;
 
-    (entry_point.openness, entry_point.who) = if settings.private {
-        entry_point.decided_by.push("`private`".to_owned());
-        (Openness::Restricted, OVERLAY_CLIENTS.to_owned())
-    } else if !visitors.is_empty() {
-        entry_point.decided_by.push("`visitors`".to_owned());
-        (if lists_everybody { Openness::Anybody } else { Openness::Restricted }, visitors)
-    } else if scope == NameScope::Inner && rule.sources.is_empty() {
+    if scope == NameScope::Inner && !settings.is_hidden() && !rule.lists_clients() {
         entry_point.decided_by.push("an inner name".to_owned());
-        (Openness::Restricted, OVERLAY_CLIENTS.to_owned())
-    } else {
-        (Openness::Anybody, "anybody".to_owned())
-    };
+        admitted.push(OVERLAY_CLIENTS.to_owned());
+        entry_point.openness = Openness::Restricted;
+    }
+    for list in settings.client_lists().chain(rule.client_lists()) {
+        let key = format!("`{}`", list.key);
+        if !entry_point.decided_by.contains(&key) {
+            entry_point.decided_by.push(key);
+        }
+        let clients = match list.entries {
+            ListEntries::Addresses(addresses) => ranges(addresses),
+            ListEntries::Visitors(visitors) => first_names(visitors.iter().map(ToString::to_string)),
+            ListEntries::Overlay => OVERLAY_CLIENTS.to_owned(),
+        };
 
-    if !rule.sources.is_empty() {
-        entry_point.decided_by.push("`sources`".to_owned());
-        let sources = ranges(&rule.sources);
-        entry_point.who = if !settings.is_hidden() { sources } else { format!("{} within {sources}", entry_point.who) };
-        if !covers_all_addresses(&rule.sources) {
+        if list.excludes {
+            excepted = format!(" except {clients}");
+            continue;
+        }
+        admitted.push(clients);
+        if !list.ranges().iter().any(|range| range.is_default_route()) {
             entry_point.openness = Openness::Restricted;
         }
     }
-    if !rule.deny_sources.is_empty() {
-        entry_point.decided_by.push("`deny_sources`".to_owned());
-        entry_point.who += &format!(" except {}", ranges(&rule.deny_sources));
+    entry_point.who = if admitted.is_empty() { "anybody".to_owned() } else { admitted.join(" within ") } + &excepted;
+}
+
+/// Adds the proxies in front to a rule's entry point. They name the client themselves, and so pass every list of addresses.
+pub fn add_forwarders(entry_point: &mut EntryPoint, site: &Site, rule: &Rule, forwarders: &[Range]) {
+    if forwarders.is_empty() || entry_point.openness == Openness::Nobody || !trusts_addresses(site, rule) {
+        return;
     }
+
+    entry_point.decided_by.push("the proxy's `trusted` or `proxy_protocol`".to_owned());
+    entry_point.who += &format!("; {} may claim any address", ranges(forwarders));
+    if covers_all_addresses(forwarders) {
+        let needs_login = site.settings.client_ca.is_some() || rule.authenticates() && rule.skip_login.is_empty();
+        entry_point.openness = if needs_login { Openness::Authenticated } else { Openness::Anybody };
+    }
+}
+
+/// Whether a client outside gains anything at a rule by claiming another address.
+#[must_use]
+pub fn trusts_addresses(site: &Site, rule: &Rule) -> bool {
+    let lists: Vec<_> = site.settings.client_lists().chain(rule.client_lists()).collect();
+    let skips_login = rule.authenticates() && !rule.skip_login.is_empty();
+    (skips_login || !lists.is_empty()) && lists.iter().all(|list| !list.ranges().is_empty())
 }
 
 fn add_login_requirements(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule) {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, PruneRequest};
+use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, NamedKeys, PruneRequest};
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial};
@@ -26,6 +26,8 @@ pub struct Proposal {
     pub trial_ms: Option<u64>,
     /// The source of the texts.
     pub source: ChangeSource,
+    /// The keys that a command names, if it may remove no other guard.
+    pub named_keys: Option<NamedKeys>,
     /// The present, in Unix milliseconds.
     pub now_ms: u64,
 }
@@ -48,7 +50,8 @@ impl Proposal {
                 return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "leave one out"));
             }
         }
-        Ok(Self { current, changes, trial_ms: request.trial_ms, source: request.source, now_ms }.with_unique_trial())
+        let ChangeSet { trial_ms, source, named_keys, .. } = request;
+        Ok(Self { current, changes, trial_ms, source, named_keys, now_ms }.with_unique_trial())
     }
 
     /// Returns the changes of one kind.

@@ -14,7 +14,7 @@ use crate::values::{Range, RuleTarget, read};
 /// The name of the rule that closes a site. It shows in `trace` and in the access log.
 pub const CLOSING_RULE: &str = "needs-a-newer-release";
 /// A list of visitors that has no client. Unlike `private`, it leaves the name's requests to no wider site.
-pub(crate) const NOBODY: &str = "0.0.0.0";
+pub const NOBODY: &str = "0.0.0.0";
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "ports"];
 

@@ -1,13 +1,15 @@
-//! Merges a site's definition, the named *sets* of shared settings that apply to it, and the paths that containers' labels claim,
-//! into one ordinary site.
+//! Merges a site's definition, the guards of the definitions around it, the named *sets* of shared settings that apply to it, and the
+//! paths that containers' labels claim, into one ordinary site.
 //!
-//! The definition and each set are *layers*. Each layer picks its own rule for a request, and the request gets the guards
+//! Each definition and each set is a *layer*. Each layer picks its own rule for a request, and the request gets the guards
 //! (access checks) of all those rules. Where one rule cannot express that, the path is *closed*: it refuses every request.
 //! docs/adr/0041-layers-of-a-site.md has the reasons.
 
 mod closed_reason;
+mod foreign;
 mod layer;
 mod merge;
+mod outer;
 mod recipe;
 mod rules;
 mod set;
@@ -20,13 +22,18 @@ use overlay_wire::service::visitor::{self, VisitorEntry};
 use serde_json::{Value, json};
 
 pub use self::closed_reason::ClosedReason;
+pub use self::foreign::{ForeignGuard, Protection};
 use self::layer::RuleLayer;
-pub use self::recipe::{BaseDefinition, ClaimedPart, INHERIT_KEY, SETTINGS_KEY, SettingSets, SiteRecipe};
-use self::rules::RuleComposer;
+pub use self::outer::OuterGuards;
+pub use self::recipe::{
+    BaseDefinition, ClaimedPart, INHERIT_KEY, RetainedGuards, SETTINGS_KEY, SettingSets, SiteRecipe, is_guard,
+};
 pub use self::rules::RuleProvenance;
+use self::rules::{NameGuards, RuleComposer};
 pub use self::set::SettingSet;
+use crate::Rule;
 use crate::closed::refusing_keys;
-use crate::keys::HasKeys as _;
+use crate::keys::{HasKeys as _, KeyScope};
 use crate::site::{self, KeyTable, Site, SiteSettings};
 
 /// The keys that a closed site keeps, because they say where it is served.
@@ -50,32 +57,57 @@ pub fn compose(recipe: &SiteRecipe) -> ComposedSite {
 }
 
 fn try_compose(recipe: &SiteRecipe) -> Result<ComposedSite, ClosedReason> {
-    let written = site::table(&recipe.base.text)?;
+    let mut written = site::table(&recipe.base.text)?;
+    outer::adopt_conditional_guards(&mut written, &recipe.base.outer)?;
     let base = RuleLayer::parse("", written.clone())?;
 
     let mut table = written;
     table.retain(|key, _| SiteSettings::key(key).is_some());
     site::make_lists(&mut table, &["rate_limit"])?;
     add_privacy(recipe, &mut table);
-    add_visitors(recipe, &base, &mut table)?;
+    let visitors = add_visitors(recipe, &base, &mut table)?;
     for (name, set) in recipe.usable_sets() {
-        set.add_site_keys(&mut table)?;
+        set.add_min_tls(&mut table);
+        if recipe.covers_name(name) {
+            set.add_client_ca(&mut table)?;
+        }
         if recipe.applies_everywhere(name) {
             merge::insert_all(&mut table, &set.limits)?;
         }
     }
 
-    let (mut rules, origins): (Vec<KeyTable>, Vec<RuleProvenance>) =
-        RuleComposer::new(recipe, &base).rules()?.into_iter().unzip();
+    let is_private = table.get("private") == Some(&json!(true));
+    let name = NameGuards { visitors, is_private };
+    let (mut rules, mut origins): (Vec<KeyTable>, Vec<RuleProvenance>) =
+        RuleComposer::new(recipe, &base, name).rules()?.into_iter().unzip();
     remove_needless_groups(&mut rules);
 
+    let composed = assemble(recipe, table.clone(), rules.clone(), origins.clone())?;
+    let unguarded = foreign::unguarded_rules(&composed.site, &recipe.foreign_guards);
+    if unguarded.is_empty() {
+        return Ok(composed);
+    }
+    for (at, reason) in unguarded {
+        rules[at].retain(|key, _| Rule::key(key).is_some_and(|key| key.scope == KeyScope::Match));
+        rules[at].extend(refusing_keys());
+        origins[at].closure = Some(reason);
+    }
+    assemble(recipe, table, rules, origins)
+}
+
+fn assemble(
+    recipe: &SiteRecipe,
+    mut table: KeyTable,
+    rules: Vec<KeyTable>,
+    origins: Vec<RuleProvenance>,
+) -> Result<ComposedSite, ClosedReason> {
     if is_passthrough(&table) {
         if let Some(reason) = origins.iter().find_map(|origin| origin.closure.clone()) {
             return Err(reason);
         }
         let [mut only] = <[KeyTable; 1]>::try_from(rules).map_err(|_| ClosedReason::Passthrough)?;
         only.remove("name");
-        table.extend(only);
+        merge::insert_all(&mut table, &only)?;
     } else {
         table.insert("rule".to_owned(), rules.into());
     }
@@ -95,7 +127,7 @@ fn closed(recipe: &SiteRecipe, reason: ClosedReason) -> ComposedSite {
     });
     add_privacy(recipe, &mut table);
     // Any of its lists keeps the name from external clients and from the public logs.
-    let of_sets = recipe.usable_sets().filter_map(|(_, set)| set.visitors());
+    let of_sets = recipe.name_sets().filter_map(|(_, set)| set.visitors());
     if let Some(list) = of_sets.chain(recipe.label_visitor_lists()).next() {
         table.entry("visitors").or_insert(if list.is_empty() { json!(crate::closed::NOBODY) } else { json!(list) });
     }
@@ -108,40 +140,47 @@ fn closed(recipe: &SiteRecipe, reason: ClosedReason) -> ComposedSite {
     ComposedSite { text, site, origins: vec![RuleProvenance { settings: Vec::new(), closure: Some(reason) }] }
 }
 
-/// Makes the whole name private if any label or set asks for it.
+/// Makes the name private if a label or a set asks for that for the whole name.
 fn add_privacy(recipe: &SiteRecipe, table: &mut KeyTable) {
-    let by_label = recipe.labels().any(|options| options.is_private);
-    if by_label || recipe.usable_sets().any(|(_, set)| set.layer.site.settings.private) {
+    if recipe.is_private_by_label() || recipe.name_sets().any(|(_, set)| set.layer.site.settings.private) {
         table.insert("private".to_owned(), true.into());
     }
 }
 
-/// Admits only the visitors that every list has, so a label can narrow its delegation's list and never widen it.
-fn add_visitors(recipe: &SiteRecipe, base: &RuleLayer, table: &mut KeyTable) -> Result<(), ClosedReason> {
+/// Admits only the visitors that every list of the whole name has, so no list can widen another. Returns those visitors.
+fn add_visitors(
+    recipe: &SiteRecipe,
+    base: &RuleLayer,
+    table: &mut KeyTable,
+) -> Result<BTreeSet<VisitorEntry>, ClosedReason> {
     let own: BTreeSet<VisitorEntry> = base.site.settings.visitors.iter().cloned().collect();
     let mut is_by_label = own.is_empty();
     let mut lists: Vec<_> =
         Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_visitor_lists()).collect();
-    for (name, set) in recipe.usable_sets() {
+    for (name, set) in recipe.name_sets() {
         let Some(list) = set.visitors() else { continue };
         is_by_label &= !recipe.base.settings.contains(name);
         lists.push(list);
     }
 
-    let Some(common) = lists.into_iter().reduce(|one, other| visitor::common(&one, &other)) else { return Ok(()) };
-    if common.is_empty() {
-        return Err(ClosedReason::Conflict("visitors".to_owned()));
+    let common = lists.into_iter().reduce(|one, other| visitor::common(&one, &other));
+    if let Some(common) = &common {
+        if common.is_empty() {
+            return Err(ClosedReason::Conflict("visitors".to_owned()));
+        }
+        table.insert("visitors".to_owned(), json!(common));
     }
-    table.insert("visitors".to_owned(), json!(common));
+    let common = common.unwrap_or_default();
 
     // A list opens an inner name to its ranges, and lets devices of other networks past `sources`. A label may do neither.
     let layers = recipe.usable_sets().map(|(_, set)| &set.layer).chain([base]);
     let has_sources = layers.flat_map(|layer| &layer.site.rules).any(|rule| !rule.sources.is_empty());
-    let has_devices = common.iter().any(|visitor| matches!(visitor, VisitorEntry::Devices | VisitorEntry::Device(_)));
-    if is_by_label && (recipe.is_inner || has_sources && has_devices) {
+    let has_devices = common.iter().any(VisitorEntry::is_about_devices);
+    let has_list = !common.is_empty() || !recipe.path_visitor_lists().is_empty();
+    if is_by_label && (recipe.is_inner && has_list || has_sources && has_devices) {
         table.insert("private".to_owned(), true.into());
     }
-    Ok(())
+    Ok(common)
 }
 
 fn is_passthrough(table: &KeyTable) -> bool {

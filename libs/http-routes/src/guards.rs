@@ -1,45 +1,57 @@
 //! Compares the *guards* of two versions of a site: protections such as logins, address lists, rate limits and TLS.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 
 use http::Request;
-use overlay_wire::service::visitor;
+use overlay_wire::service::visitor::{self, VisitorEntry};
 
-use crate::closed::items;
+use crate::closed::{is_refusing, items};
 use crate::matching::describe;
-use crate::site::{CertificateSource, PlainHttp};
+use crate::site::{CertificateSource, PlainHttp, SiteSettings};
 use crate::values::{Range, RuleTarget};
 use crate::{Rule, Site};
 
-/// Describes the protections that are removed or loosened when one site takes the place of another.
+/// A protection that a change removes or loosens.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LostGuard {
+    /// Its key.
+    pub key: &'static str,
+    /// The conditions of its rule; `None` for a key of the whole name.
+    pub rule: Option<String>,
+}
+
+impl fmt::Display for LostGuard {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.rule {
+            Some(rule) => write!(out, "`{}` ({rule})", self.key),
+            None if self.key == "http" => out.write_str("the redirect to HTTPS"),
+            None => write!(out, "`{}`", self.key),
+        }
+    }
+}
+
+/// Lists the protections that are removed or loosened when one site takes the place of another.
 #[must_use]
-pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
-    let mut lost = BTreeSet::new();
-    let allows_plain = |site: &Site| {
-        site.settings.http == PlainHttp::Serve || site.settings.certificate == Some(CertificateSource::None)
+pub fn lost(before: &Site, after: &Site) -> BTreeSet<LostGuard> {
+    let [old, new] = [&before.settings, &after.settings];
+    let allows_plain = |settings: &SiteSettings| {
+        settings.http == PlainHttp::Serve || settings.certificate == Some(CertificateSource::None)
     };
-    if has_lost_privacy(before, after) {
-        lost.insert("`private`".to_owned());
-    }
-    if has_lost_visitors(before, after) {
-        lost.insert("`visitors`".to_owned());
-    }
-    if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
-        lost.insert("`client_ca`".to_owned());
-    }
-    if after.settings.min_tls.unwrap_or_default() < before.settings.min_tls.unwrap_or_default() {
-        lost.insert("`min_tls`".to_owned());
-    }
-    if !before.settings.rate_limit.is_empty() && after.settings.rate_limit.is_empty() {
-        lost.insert("`rate_limit`".to_owned());
-    }
-    if allows_plain(after) && !allows_plain(before) {
-        lost.insert("the redirect to HTTPS".to_owned());
-    }
+    let of_name = [
+        ("private", has_lost_privacy(before, after)),
+        ("visitors", is_wider(&old.visitors, &new.visitors)),
+        ("client_ca", old.client_ca.is_some() && new.client_ca.is_none()),
+        ("min_tls", new.min_tls.unwrap_or_default() < old.min_tls.unwrap_or_default()),
+        ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
+        ("http", allows_plain(new) && !allows_plain(old)),
+    ];
+    let of_name = of_name.into_iter().filter(|(_, is_lost)| *is_lost);
+    let mut lost: BTreeSet<LostGuard> = of_name.map(|(key, _)| LostGuard { key, rule: None }).collect();
 
     let mut compare = |old: &Rule, new: &Rule, narrower: &Rule| {
-        lost.extend(lost_keys(old, new).map(|key| format!("`{key}` ({})", describe(narrower))));
+        lost.extend(lost_keys(old, new).map(|key| LostGuard { key, rule: Some(describe(narrower)) }));
     };
     for (old, new) in counterparts(before, after) {
         compare(old, new, old);
@@ -50,20 +62,13 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     lost
 }
 
-/// Those of them that keep clients out. A site with `private` or `visitors` needs no list of addresses.
-#[must_use]
-pub fn lost_against_clients(before: &Site, after: &Site) -> BTreeSet<String> {
-    let mut lost = lost(before, after);
-    lost.retain(|guard| !(guard.starts_with("`tls") || after.settings.is_hidden() && guard.contains("sources`")));
-    lost
-}
-
 /// The positions of a site's rules that lead some request to a server which its predecessor kept from that server.
 #[must_use]
 pub fn opened_rules(before: &Site, after: &Site) -> BTreeSet<usize> {
     let [old_ca, new_ca] = [before, after].map(|site| site.settings.client_ca.as_ref());
-    let is_site_opened =
-        has_lost_privacy(before, after) || has_lost_visitors(before, after) || old_ca.is_some() && old_ca != new_ca;
+    let is_site_opened = has_lost_privacy(before, after)
+        || is_wider(&before.settings.visitors, &after.settings.visitors)
+        || old_ca.is_some() && old_ca != new_ca;
 
     let kept: Vec<(&Rule, &Rule)> = counterparts(after, before).map(|(new, old)| (old, new)).collect();
     let moved: Vec<(&Rule, &Rule)> = counterparts(before, after).collect();
@@ -97,17 +102,17 @@ fn has_lost_privacy(before: &Site, after: &Site) -> bool {
     before.settings.private && !after.settings.private
 }
 
-fn has_lost_visitors(before: &Site, after: &Site) -> bool {
-    let [old_list, new_list] = [before, after].map(|site| BTreeSet::from_iter(site.settings.visitors.iter().cloned()));
+/// Whether a list of visitors has a client that its predecessor lacks. An empty one has everybody.
+fn is_wider(before: &[VisitorEntry], after: &[VisitorEntry]) -> bool {
+    let [old_list, new_list] = [before, after].map(|list| BTreeSet::from_iter(list.iter().cloned()));
     !old_list.is_empty() && (new_list.is_empty() || !visitor::includes(&old_list, &new_list))
 }
 
 /// Whether a site keeps any client from any of its paths.
 #[must_use]
 pub fn has_any(site: &Site) -> bool {
-    let is_guarded = |rule: &Rule| {
-        rule.authenticates() || !rule.sources.is_empty() || !rule.deny_sources.is_empty() || rule.responds_with_error()
-    };
+    let is_guarded =
+        |rule: &Rule| rule.authenticates() || rule.client_lists().next().is_some() || rule.responds_with_error();
     site.settings.is_hidden() || site.settings.client_ca.is_some() || site.rules.iter().any(is_guarded)
 }
 
@@ -160,6 +165,7 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
     let is = BackendEncryption::of(new).unwrap_or(was);
 
     let keys = [
+        ("visitors", is_wider(&old.visitors, &new.visitors)),
         ("sources", admits_more),
         ("deny_sources", !ranges_cover(&new.deny_sources, &old.deny_sources)),
         ("basic_auth", !old.basic_auth.is_empty() && new.basic_auth.is_empty()),
@@ -171,7 +177,9 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("tls.verify", was == BackendEncryption::Verified && is == BackendEncryption::Unverified),
         ("respond", old.responds_with_error() && !new.to.0.is_empty()),
     ];
-    keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
+    // A rule that lets nobody through needs no guard.
+    let is_closed = is_refusing(new) || new.responds_with_error();
+    keys.into_iter().filter(move |(_, is_lost)| *is_lost && !is_closed).map(|(key, _)| key)
 }
 
 fn is_same_server(one: &RuleTarget, other: &RuleTarget) -> bool {
@@ -225,6 +233,7 @@ mod tests {
             (r#","to":"https://nas""#, r#","to":"https://nas","rule":[{"path":"/oauth2","to":"b"}]"#, ""),
             (r#","to":"https://nas""#, "", ""),
             (r#","private":true"#, "", "`private`"),
+            (r#","rule":[{"path":"/admin","visitors":"devices"}]"#, "", "`visitors` (path /admin)"),
             (r#","visitors":"devices""#, "", "`visitors`"),
             (r#","visitors":"devices""#, r#","visitors":"device:a""#, ""),
             (r#","visitors":"device:a""#, r#","visitors":["device:a","net:b"]"#, "`visitors`"),
@@ -235,7 +244,8 @@ mod tests {
             ("", r#","http":"serve""#, "the redirect to HTTPS"),
         ] {
             let site = |keys: &str| Site::parse("a.test", &format!(r#"{{"to":"a"{keys}}}"#)).unwrap();
-            assert_eq!(String::from_iter(lost(&site(before), &site(after))), args, "{before} to {after}");
+            let lost = lost(&site(before), &site(after));
+            assert_eq!(String::from_iter(lost.iter().map(ToString::to_string)), args, "{before} to {after}");
         }
     }
 }

@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod access;
+pub mod admission;
 pub mod backend_url;
 pub mod balance;
 pub mod cache;

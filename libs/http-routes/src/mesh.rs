@@ -55,8 +55,10 @@ impl ServiceRules {
         table.entry("timeout").or_insert(TIMEOUT.into());
         let text = site::text(table);
         let site = Site::parse(service, &text)?;
-        if let Some(index) = site.rules.iter().position(|rule| rule.cache) {
-            return Err(at_edge("cache").below(&format!("rule {}", index + 1)));
+        for (rule, number) in site.rules.iter().zip(1..) {
+            if rule.cache || !rule.visitors.is_empty() {
+                return Err(at_edge(if rule.cache { "cache" } else { "visitors" }).below(&format!("rule {number}")));
+            }
         }
         Ok(Self { ports, text, site })
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use http::HeaderName;
 use overlay_wire::service::TimeSpan;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -90,9 +91,11 @@ keyed! {
         pub max_body: Option<Size> => Request Single,
         /// Its own rate limits. Those of the site apply too.
         pub rate_limit: Vec<RateLimit> => Request List,
-        /// The clients that may use it; all if empty.
+        /// The clients that may use it, among the visitors of its site; all of those if empty.
+        pub visitors: Vec<VisitorEntry> => Connection List,
+        /// The addresses that may use it; all if empty.
         pub sources: Vec<Range> => Connection List,
-        /// The clients that may not.
+        /// The addresses that may not.
         pub deny_sources: Vec<Range> => Connection List,
         /// The users who may use it, with the hashes of their passwords.
         pub basic_auth: Vec<HtpasswdUser> => Request List,
@@ -315,12 +318,6 @@ impl Rule {
     #[must_use]
     pub fn idle_timeout(&self) -> Duration {
         self.idle_timeout.map_or(IDLE_TIMEOUT, TimeSpan::duration)
-    }
-
-    /// Whether a client's address may use it.
-    #[must_use]
-    pub fn admits(&self, client: IpAddr) -> bool {
-        (self.sources.is_empty() || is_in(&self.sources, client)) && !is_in(&self.deny_sources, client)
     }
 
     /// The number of `to`, `redirect` and `respond` that it has.

@@ -192,9 +192,17 @@ fn make_list(key: &str, value: &mut Value) -> Result<(), ValidationError> {
             return Err(ValidationError::new(key, "the list is empty; leave the key out"));
         }
         Value::Array(_) | Value::Bool(false) => {}
+        // This is how a label spells its list.
+        Value::String(text) if key == "visitors" => *value = text.split(',').map(str::trim).collect(),
         _ => *value = Value::Array(vec![value.take()]),
     }
     Ok(())
+}
+
+impl Default for Site {
+    fn default() -> Self {
+        Self::of_rules(Vec::new(), RegexOrder::Ranked)
+    }
 }
 
 impl Site {
@@ -272,12 +280,6 @@ impl SiteSettings {
     #[must_use]
     pub fn is_hidden(&self) -> bool {
         self.private || !self.visitors.is_empty()
-    }
-
-    /// Whether a device has to be allowed to call the instances itself. Only a list spares it that, and `private` overrules the list.
-    #[must_use]
-    pub fn confines_devices(&self) -> bool {
-        self.private || self.visitors.is_empty()
     }
 
     /// Whether it has a requirement for the client's TLS, so that plain HTTP cannot substitute for a missing certificate.
@@ -400,6 +402,21 @@ mod tests {
         assert_eq!(values(&site.rules[0]), (2, false, 0));
         assert_eq!(values(&site.rules[1]), (1, true, 0));
         assert_eq!(site.settings.rate_limit.len(), 1);
+    }
+
+    #[test]
+    fn rule_keeps_the_bans_and_the_removed_headers_of_its_site() {
+        let own = json!({ "path": "/a", "deny_sources": "10.0.0.2", "request_headers": { "set": { "x-tier": "a" } } });
+        let free = json!({ "path": "/b", "deny_sources": false, "request_headers": false });
+        let headers = json!({ "remove": ["x-user"], "set": { "x-token": "secret", "x-tier": "site" } });
+        let site = json!({ "to": "a", "deny_sources": "10.0.0.1", "request_headers": headers, "rule": [own, free] });
+        let site = parse(site).unwrap();
+
+        let admitted = |rule: &Rule| [1, 2].map(|last| rule.admits([10, 0, 0, last].into()));
+        assert_eq!([admitted(&site.rules[0]), admitted(&site.rules[1])], [[false, false], [true, true]]);
+        let expected = json!({ "set": { "x-tier": "a" }, "remove": ["x-token", "x-user"] });
+        assert_eq!(site.rules[0].to_table()["request_headers"], expected);
+        assert!(site.rules[1].request_headers.is_none());
     }
 
     #[test]

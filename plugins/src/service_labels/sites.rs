@@ -180,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn wrong_prefix_draws_a_warning_and_keeps_the_site() {
+    fn guard_with_a_wrong_prefix_leaves_the_container_without_its_site() {
         for error in [
             "overlay.settings=login",
             "overlayd.service.settings=login",
             "overlay.services.path=/a",
             "ovrelay.service.settings=login",
         ] {
-            let (meta, _) = declared(error);
-            assert!(meta[0].starts_with(FOREIGN_GUARDS_META), "{error}");
-            assert_eq!(meta[1], "overlay-hosts: a.test");
+            let (meta, refused) = declared(error);
+            assert!(matches!(&meta[..], [only] if only.starts_with(FOREIGN_GUARDS_META)), "{error}: {meta:?}");
+            assert!(format!("{refused:?}").contains("looks like a guard"), "{error}");
         }
     }
 

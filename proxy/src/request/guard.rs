@@ -16,13 +16,14 @@ use overlay_routes::gateway::CLIENT_HEADERS;
 use overlay_routes::limit::{LimitBy, client_key};
 use overlay_routes::respond::FixedResponse;
 use overlay_routes::rewrite::{Redirect, Scheme};
-use overlay_routes::{Reason, closed, cors, forwarded};
+use overlay_routes::{Reason, cors, forwarded};
 
 use super::context::{MatchedRoute, RequestContext};
-use super::mode::{ClientNetwork, ProxyMode};
+use super::mode::ProxyMode;
 use crate::clock::now_ms;
 use crate::filters::{AuthPermission, AuthRefusal};
 use crate::response::{BodySource, EarlyResponse, ProxyResponse, append_cookies, local_response_with, with_reason};
+use crate::tables::SiteClient;
 
 /// Applies the rule's guards, and returns a permission if the client had to authenticate.
 ///
@@ -87,20 +88,13 @@ fn check_certificate(context: &mut RequestContext<'_>, route: &MatchedRoute) -> 
     Ok(())
 }
 
-/// Refuses a client that the rule's source ranges or the policy keep out.
+/// Refuses a client that the rule's lists or the policy keep out.
 fn check_source(context: &RequestContext<'_>, route: &MatchedRoute) -> Result<(), Reason> {
-    let rule = route.rule();
-
-    // A listener on the host's network serves only public rules.
-    let is_hidden = matches!(route.mode, ProxyMode::Site(ClientNetwork::Host)) && !route.compiled.is_public(rule);
-    if is_hidden || !rule.admits(context.client.address) {
-        // A closed path is a rule that denies every source, and has a reason of its own.
-        return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
-    }
-
-    // The policy is about the connection's peer, not about a client that the peer names.
-    let peer = context.caller.addresses.client.ip();
-    context.shared.tables.load().check_policy(&route.compiled, route.plan(), peer)
+    let client = match route.mode {
+        ProxyMode::Site(network) => context.site_client(network),
+        ProxyMode::Gateway { .. } | ProxyMode::Mesh(_) => SiteClient::outside(context.client.address),
+    };
+    context.shared.tables.load().check_client(&route.compiled, route.rule_index, &client)
 }
 
 /// Takes a token for each rate limit of the site and of the rule. The first empty bucket refuses the request.

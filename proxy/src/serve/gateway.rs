@@ -35,7 +35,7 @@ pub(super) async fn open(mut opening: OpeningConnection, port: u16) -> Result<()
 fn pass_tcp(opening: OpeningConnection, port: u16) {
     let tables = opening.shared.tables.load();
     if let Some(compiled) = tables.listeners.nameless_site(PortKey::Tcp(port)) {
-        tokio::spawn(passthrough::to_site(opening.into(), Arc::clone(compiled), String::new()));
+        tokio::spawn(passthrough::to_site(opening.into(), Arc::clone(compiled), String::new(), None));
     }
 }
 
@@ -53,7 +53,7 @@ async fn open_tls(opening: OpeningConnection, port: u16) -> Result<()> {
 
     if listener.protocol == ListenerProtocol::Passthrough {
         if let Some(compiled) = compiled {
-            tokio::spawn(passthrough::to_site(handshake.opening.into(), compiled, name));
+            tokio::spawn(passthrough::to_site(handshake.opening.into(), compiled, name, None));
         }
         return Ok(());
     }
@@ -71,7 +71,7 @@ async fn open_tls(opening: OpeningConnection, port: u16) -> Result<()> {
     if let Some(compiled) = compiled {
         offer.config.alpn_protocols.clear();
         let connection = handshake.terminate(offer.config).await?;
-        tokio::spawn(passthrough::to_site(connection, compiled, name));
+        tokio::spawn(passthrough::to_site(connection, compiled, name, None));
     }
     Ok(())
 }

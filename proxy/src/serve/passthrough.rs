@@ -19,7 +19,7 @@ use crate::observe::{ProxyEvent, RequestRecord};
 use crate::request::{ByteTunnel, HALF_CLOSED_TIMEOUT};
 use crate::shared::SharedState;
 use crate::stream::MaybeTlsStream;
-use crate::tables::{CompiledBackend, CompiledSite};
+use crate::tables::{CompiledBackend, CompiledSite, SiteClient};
 use crate::upstream::{SocketAddresses, UpstreamInstance, dial};
 
 /// The most attempts to connect.
@@ -57,7 +57,13 @@ pub(super) async fn to_daemon(connection: RawConnection, daemon: SocketAddr) {
 }
 
 /// The connection counts as one request, with status 200 once an instance has it. Plain TCP has an empty `server_name`.
-pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSite>, server_name: String) {
+/// A Gateway has no `client`, because it knows only the address.
+pub(super) async fn to_site(
+    connection: RawConnection,
+    compiled: Arc<CompiledSite>,
+    server_name: String,
+    client: Option<SiteClient>,
+) {
     let RawConnection { shared, stream, addresses, permit } = connection;
     let Some(rule) = compiled.site.rules.first() else { return };
     let Some(plan) = compiled.plans.first() else { return };
@@ -80,10 +86,8 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
         line.site = Some(compiled.name.clone());
         line.service = Some(backend.name.to_string());
     });
-    if !rule.admits(addresses.client.ip()) {
-        return record.refuse(Reason::SourceDenied);
-    }
-    if let Err(reason) = shared.tables.load().check_policy(&compiled, plan, addresses.client.ip()) {
+    let client = client.unwrap_or(SiteClient::outside(addresses.client.ip()));
+    if let Err(reason) = shared.tables.load().check_client(&compiled, 0, &client) {
         return record.refuse(reason);
     }
 

@@ -59,9 +59,7 @@ async fn open_tls(opening: OpeningConnection, network: ClientNetwork) -> Result<
         peer,
         origin: if tables.is_intermediary(peer) { ClientOrigin::Unknown } else { ClientOrigin::Peer },
     };
-    let compiled = tables
-        .site_for(name, &client)
-        .filter(|compiled| network == ClientNetwork::Overlay || compiled.has_public_rule());
+    let compiled = tables.site_for(name, &client);
     if let Some(compiled) = compiled
         && compiled.site.settings.passthrough
     {
@@ -75,7 +73,7 @@ async fn open_tls(opening: OpeningConnection, network: ClientNetwork) -> Result<
         admission::record_connection(shared, &handshake.opening.permit, client, name, compiled);
 
         let name = name.to_owned();
-        tokio::spawn(passthrough::to_site(handshake.opening.into(), Arc::clone(compiled), name));
+        tokio::spawn(passthrough::to_site(handshake.opening.into(), Arc::clone(compiled), name, Some(client)));
         return Ok(());
     }
 

@@ -9,7 +9,7 @@ use overlay_routes::site::TlsVersion;
 use overlay_routes::{Reason, guards, normalise};
 use parking_lot::Mutex;
 
-use super::{ActiveTables, ClientNetwork, CompiledSite, SiteClient};
+use super::{ActiveTables, CompiledSite, SiteClient};
 use crate::clients::ClientLimiter;
 
 /// The inputs on which a request, or a connection that is passed through, was admitted to a site.
@@ -86,7 +86,7 @@ impl SiteAdmission {
             }
             *rule = (Arc::clone(compiled), index);
         }
-        tables.check_policy(compiled, &compiled.plans[rule.1], self.client.peer) != Err(Reason::SourceDenied)
+        matches!(tables.check_client(compiled, rule.1, &self.client), Ok(()) | Err(Reason::NoInstance))
     }
 
     /// Finds its rule in another site. Its headers are gone, so it keeps a rule that has matched them.
@@ -118,8 +118,6 @@ impl SiteAdmission {
         let is_blocked = rule.respond.as_ref().is_some_and(|fixed| fixed.is_refusal());
 
         !is_blocked
-            && rule.admits(self.client.address())
-            && (self.client.network == ClientNetwork::Overlay || compiled.is_public(rule))
             && compiled.client_auth_id().is_none_or(|id| client_auth == Some(Some(id)))
             && version.is_none_or(|version| version >= compiled.site.settings.min_tls.unwrap_or_default())
     }

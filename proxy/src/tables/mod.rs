@@ -18,9 +18,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::ProxyPeer;
+use overlay_routes::admission::{ClientDirectory, ClientRefusal, PolicyDemand, admit};
+pub(crate) use overlay_routes::admission::{ClientNetwork, ClientOrigin, SiteClient};
 use overlay_routes::names::HostNameMap;
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason};
+use overlay_wire::service::visitor::VisitorEntry;
 
 use crate::observe::{EnabledSinks, OtlpCollector};
 use crate::upstream::FetchTrust;
@@ -32,7 +35,7 @@ pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{GatewayListener, ListenerTable, PortKey};
 pub(crate) use mesh::{CompiledMesh, MeshCompiler};
 pub(crate) use site::{ClientAuth, CompiledBackend, CompiledSite, RulePlan};
-pub(crate) use visitors::{ClientNetwork, ClientOrigin, SiteClient, VisitorTable};
+pub(crate) use visitors::VisitorTable;
 
 #[derive(Debug, Default)]
 pub(crate) struct ActiveTables {
@@ -85,23 +88,32 @@ impl ActiveTables {
         is_in(&self.settings.trusted, peer) && !self.devices.contains(peer)
     }
 
-    /// The site for a host. To an external client, a private site does not exist, and a wider one takes its place. A client that is not on a
-    /// site's list gets none, because the wider site may lead to the same application.
+    /// The site for a host, as far as it exists for a client.
     pub(crate) fn site_for(&self, host: &str, client: &SiteClient) -> Option<&Arc<CompiledSite>> {
-        let is_hidden = |it: &CompiledSite| it.site.settings.private && client.is_external();
-        let compiled = self.sites.covering(host).find(|it| !is_hidden(it) || !it.site.settings.visitors.is_empty())?;
-        let list = &compiled.site.settings.visitors;
-        let is_listed = list.is_empty() || self.visitors.is_listed(list, client, self.devices.contains(client.peer));
-        (is_listed && !is_hidden(compiled)).then_some(compiled)
+        for compiled in self.sites.covering(host) {
+            match admit(&compiled.site, compiled.scope(), None, client, self) {
+                Ok(_) => return Some(compiled),
+                Err(ClientRefusal::Absent) => {}
+                Err(_) => return None,
+            }
+        }
+        None
     }
 
-    /// Refuses a device or a listed container that the policy keeps from a rule's instances.
-    pub(crate) fn check_policy(&self, compiled: &CompiledSite, plan: &RulePlan, peer: IpAddr) -> Result<(), Reason> {
-        let settings = &compiled.site.settings;
-        if !settings.visitors.is_empty() {
-            self.visitors.check(peer, plan)?;
+    /// Refuses a client that a rule's lists keep out, or that the policy keeps from its instances.
+    pub(crate) fn check_client(
+        &self,
+        compiled: &CompiledSite,
+        index: usize,
+        client: &SiteClient,
+    ) -> Result<(), Reason> {
+        let (site, plan) = (&compiled.site, &compiled.plans[index]);
+        match admit(site, compiled.scope(), Some(&site.rules[index]), client, self)? {
+            PolicyDemand::Nothing => Ok(()),
+            PolicyDemand::NotRefused => self.visitors.check_listed(client.peer, plan),
+            PolicyDemand::Allowed if self.is_device(client.peer) => self.devices.check(client.peer, plan),
+            PolicyDemand::Allowed => self.visitors.check_container(client.peer, plan),
         }
-        if settings.confines_devices() { self.devices.check(peer, plan) } else { Ok(()) }
     }
 
     /// Whether the proxy's own authority signs a site's certificate.
@@ -112,5 +124,15 @@ impl ActiveTables {
     /// The other hosts of the proxy.
     pub(crate) fn other_peers(&self) -> impl Iterator<Item = &ProxyPeer> {
         self.peers.iter().filter(|peer| peer.host.name != self.host)
+    }
+}
+
+impl ClientDirectory for ActiveTables {
+    fn is_device(&self, peer: IpAddr) -> bool {
+        self.devices.contains(peer)
+    }
+
+    fn is_member(&self, entry: &VisitorEntry, peer: IpAddr) -> bool {
+        self.visitors.is_member(entry, peer)
     }
 }

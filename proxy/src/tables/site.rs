@@ -6,9 +6,10 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context as _, Result};
 use hyper::header::{HeaderName, HeaderValue};
 use overlay_control::api::{SiteText, pool_key};
+use overlay_routes::admission::NameScope;
 use overlay_routes::forwarded::is_credential;
 use overlay_routes::gateway::{self, AuthSubrequest, CLIENT_HEADERS, IngressLogin, RuleEntry, SitePlan};
-use overlay_routes::matching::{self, RegexOrder};
+use overlay_routes::matching;
 use overlay_routes::names::is_below;
 use overlay_routes::nginx::NginxExtras;
 use overlay_routes::rewrite::HeaderChanges;
@@ -151,7 +152,7 @@ impl CompiledSite {
 
     /// A site without rules.
     pub(super) fn empty(name: &str) -> Self {
-        Self::of(name, 0, Site::of_rules(Vec::new(), RegexOrder::Ranked), Box::default())
+        Self::of(name, 0, Site::default(), Box::default())
     }
 
     fn of(name: &str, id: u64, site: Site, plans: Box<[RulePlan]>) -> Self {
@@ -184,13 +185,8 @@ impl CompiledSite {
         self.client_auth.as_ref().map(|auth| auth.id)
     }
 
-    /// Whether a rule serves clients at the host's ports. An inner name is served there only to the clients that it names.
-    pub(crate) fn is_public(&self, rule: &Rule) -> bool {
-        !self.is_inner || !rule.sources.is_empty() || !self.site.settings.visitors.is_empty()
-    }
-
-    pub(crate) fn has_public_rule(&self) -> bool {
-        self.site.rules.iter().any(|rule| self.is_public(rule))
+    pub(crate) fn scope(&self) -> NameScope {
+        if self.is_inner { NameScope::Inner } else { NameScope::Outer }
     }
 
     /// The counters of the requests that reach no service.

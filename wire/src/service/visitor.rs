@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -33,10 +32,16 @@ pub enum VisitorEntry {
 pub struct VisitorError;
 
 impl VisitorEntry {
-    /// Whether it is a range with this address.
+    /// Its addresses, if it is a range.
     #[must_use]
-    pub fn has_address(&self, address: IpAddr) -> bool {
-        matches!(self, Self::Range(range) if range.contains(address))
+    pub fn range(&self) -> Option<Prefix> {
+        if let Self::Range(range) = self { Some(*range) } else { None }
+    }
+
+    /// Whether it stands for one device or for all.
+    #[must_use]
+    pub fn is_about_devices(&self) -> bool {
+        matches!(self, Self::Devices | Self::Device(_))
     }
 
     /// Whether it stands for the device of this name.
@@ -108,8 +113,7 @@ impl TryFrom<String> for VisitorEntry {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let hint = if text.contains(',') { ", and several as [\"a\", \"b\"]" } else { "" };
-        text.parse().map_err(|error| format!("{:?} is not a visitor: {error}{hint}", format!("{text:.64}")))
+        text.parse().map_err(|error| format!("{:?} is not a visitor: {error}", format!("{text:.64}")))
     }
 }
 

@@ -235,7 +235,12 @@ impl FileSubmission {
         let pruned = active.missing_from(file).filter(|key| self.pruned.includes(key));
         changes.extend(pruned.map(|key| active.current.change(key, None)));
 
-        ChangeSet { changes, trial_ms: self.trial.map(|trial| trial.as_millis() as u64), source: self.source }
+        ChangeSet {
+            changes,
+            trial_ms: self.trial.map(|trial| trial.as_millis() as u64),
+            source: self.source,
+            named_keys: None,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, call};
+use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, NamedKeys, call};
 use overlay_control::codes::Code;
 use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 
@@ -48,10 +48,26 @@ pub(crate) fn update(
     trial: Option<Duration>,
     edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Vec<DefinitionChange>, CliError>,
 ) -> Result<UpdateOutcome, CliError> {
+    update_naming(context, keys, trial, None, edit)
+}
+
+/// The same for a command that may remove no guard of a site other than those in `named_keys`.
+pub(crate) fn update_naming(
+    context: &mut Context<'_>,
+    keys: &[DefinitionId],
+    trial: Option<Duration>,
+    named_keys: Option<&NamedKeys>,
+    edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Vec<DefinitionChange>, CliError>,
+) -> Result<UpdateOutcome, CliError> {
     let trial_ms = trial.map(|time| time.as_millis() as u64);
     retry_if_stale(context, |context| {
         let before = read_current(context, keys)?;
-        let request = ChangeSet { changes: edit(context, &before)?, trial_ms, source: ChangeSource::Command };
+        let request = ChangeSet {
+            changes: edit(context, &before)?,
+            trial_ms,
+            source: ChangeSource::Command,
+            named_keys: named_keys.cloned(),
+        };
 
         let ChangeReport { changed, faults, notes, .. } = send(context, &before, &request)?;
         match faults.into_iter().next() {

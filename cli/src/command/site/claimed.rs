@@ -19,9 +19,8 @@ pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Opti
     let options = options(hosts, &args.settings);
     let next = if !args.to.is_empty() {
         let command = format!("overlayctl site add {} --to {} {options}", quote(&name), quote(&args.to.join(",")));
-        format!("`{command}` defines a site in its place, without the delegation's keys")
+        format!("`{command}` defines a site in its place, with only the guards of the delegation")
     } else {
-        // A narrower delegation would lack the guards of this one.
         format!("`overlayctl site allow {} {options}` changes every name claimed under it", quote(delegation))
     };
 

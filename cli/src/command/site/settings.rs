@@ -7,7 +7,7 @@ use overlay_routes::site::KeyTable;
 use overlay_wire::definition::DefinitionKind;
 use serde_json::json;
 
-use crate::args::{RemoveArgs, SharedSettingsArgs, SharedSettingsCommand};
+use crate::args::{SharedSettingsArgs, SharedSettingsCommand};
 use crate::command::Context;
 use crate::command::definition::{self, DefinitionDraft, EditBase, KeyEdits};
 use crate::output::{CliError, CliResult};
@@ -17,9 +17,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: SharedSettingsCommand) -> Cli
     match verb {
         SharedSettingsCommand::Add(args) => define(context, EditBase::Empty, &args),
         SharedSettingsCommand::Set(args) => define(context, EditBase::Active, &args),
-        SharedSettingsCommand::Rm(RemoveArgs { name, trial }) => {
-            definition::remove(context, DefinitionKind::SETTINGS, &name, &trial)
-        }
+        SharedSettingsCommand::Rm(args) => definition::remove(context, DefinitionKind::SETTINGS, &args),
         SharedSettingsCommand::List => list(context).map(|()| exit::OK),
         SharedSettingsCommand::Show { name } => show(context, &name).map(|()| exit::OK),
     }
@@ -29,14 +27,21 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SharedSettingsArgs)
     let key = definition::key(DefinitionKind::SETTINGS, &args.name)?;
     let settings = KeyEdits::parse(DefinitionKind::SETTINGS, &args.settings.set, &args.settings.unset)?;
 
-    definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
-        let mut table = match start {
-            EditBase::Empty => KeyTable::new(),
-            EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
-        };
-        definition::set_list(&mut table, "hosts", &args.hosts);
-        Ok(Some(settings.apply(table)))
-    })
+    definition::write(
+        context,
+        &key,
+        &args.settings.trial,
+        &settings.named_keys(),
+        &format!("{key} is active"),
+        |_, current| {
+            let mut table = match start {
+                EditBase::Empty => KeyTable::new(),
+                EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
+            };
+            definition::set_list(&mut table, "hosts", &args.hosts);
+            Ok(Some(settings.apply(table)))
+        },
+    )
 }
 
 fn list(context: &mut Context<'_>) -> Result<(), CliError> {

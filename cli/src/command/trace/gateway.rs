@@ -125,6 +125,7 @@ pub(super) fn through_plan(
     through_logins(tracer, traced, plan, at, &site.rules[at])?;
 
     let sent = traced.head.uri.clone();
+    tracer.check_address(site, &site.rules[at], traced.client)?;
     let to = serve(tracer, (traced, checked), (site, &site.rules[at]))?;
     if to.service.is_empty() {
         return tracer.refuse("service", Reason::NoBackend, "", None);

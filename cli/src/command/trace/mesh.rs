@@ -140,6 +140,7 @@ fn route(
             if let Some(auth) = &rule.forward_auth {
                 tracer.note_login(&auth.to.to_string(), tables.pools.get(&pool_key(&auth.to, &rules.scope)), "", &[]);
             }
+            tracer.check_address(&site, rule, traced.client)?;
             let to = serve(tracer, (traced, &checked), (&site, rule))?;
             (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
         }

@@ -11,6 +11,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_control::{ProblemCode, first_names};
+use overlay_routes::admission::{ClientNetwork, ClientOrigin, SiteClient};
 use overlay_routes::compose::BaseDefinition;
 use overlay_routes::normalise::{self, CheckedRequest, PathForm};
 use overlay_routes::proxy::LOCAL_AUTHORITY;
@@ -22,7 +23,7 @@ use overlay_wire::definition::DefinitionKind;
 
 use super::arrival::{self, ClientConnection};
 use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
-use super::visitor::{self, DnsClientKind};
+use super::visitor::{self, DnsClientKind, VisitedSite};
 use super::{dns_challenge, gateway, mesh, url};
 use crate::args::TraceArgs;
 use crate::command::Context;
@@ -156,7 +157,7 @@ fn through_site(
     mut connection: Option<ClientConnection>,
 ) -> Result<Trace, CliError> {
     let checked = normalise::for_site(&mut head);
-    let mut detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
+    let detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
         Ok(Err(CliError::Api(error))) if error.code == Code::NotFound.name() => None,
         found => found.ok().transpose()?,
     };
@@ -189,8 +190,7 @@ fn through_site(
         Some(ClientConnection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
             let permit = connection.steps.last_mut().and_then(|step| step.permit.as_mut());
             if let Some(permit) = permit.filter(|_| detail.as_ref().is_some_and(|site| site.info.is_private)) {
-                *permit +=
-                    "; that opens every private site, while `visitors` in place of `private` opens only this one";
+                *permit += "; it also needs access to the site's servers, while `visitors` in place of `private` needs neither";
             }
             return Ok(tracer.follow_packets(&mut traced, *connection, trace));
         }
@@ -235,28 +235,26 @@ fn through_site(
     traced.paths = settings.normalise_paths;
 
     let peer = traced.client;
-    let is_forwarded = is_in(&settings.trusted, peer);
-    if !traced.is_inside || is_forwarded {
-        let Some(shown) = visitor::pass_private_sites(context, &mut tracer, detail) else {
-            return Ok(tracer.end(trace));
-        };
-        detail = shown;
-    }
+    let network = if traced.is_inside { ClientNetwork::Overlay } else { ClientNetwork::Host };
     if let Some(client) = receive_claims(&settings, &mut traced) {
         tracer.pass("client", format!("{} is trusted, and speaks for {client}", traced.client));
         traced.client = client;
     }
-    if let Some(detail) = &mut detail {
-        if visitor::check_visitor_list(context, &mut tracer, detail, traced.client, is_forwarded).is_none() {
+    let origin =
+        if is_in(&settings.trusted, peer) { ClientOrigin::Forwarded(traced.client) } else { ClientOrigin::Peer };
+
+    let mut visited = None;
+    if let Some(detail) = detail {
+        let Some(found) = VisitedSite::find(context, &mut tracer, detail, SiteClient { network, peer, origin }) else {
             return Ok(tracer.end(trace));
-        }
-        dns_challenge::show(&mut tracer, &settings, detail);
-        if let Some(pattern) = detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
+        };
+        dns_challenge::show(&mut tracer, &settings, &found.detail);
+        if let Some(pattern) = found.detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
             tracer.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
         }
-        detail.refused_devices.retain(|device| device.addresses.contains(&peer));
+        visited = Some(found);
     }
-    let ends = follow(&mut tracer, &mut traced, (checked, detail.as_deref()), host);
+    let ends = follow(&mut tracer, &mut traced, (checked, visited.as_ref()), host);
     match ends.filter(|_| tracer.reach_login(context, args).is_some()) {
         Some(ends) => tracer.reach(context, (args, &mut traced), ends, trace),
         None => Ok(tracer.end(trace)),
@@ -356,7 +354,7 @@ fn parse(args: &TraceArgs) -> Result<(Parts, Scheme), ApiError> {
 fn follow(
     tracer: &mut RequestTracer,
     traced: &mut TracedRequest,
-    (checked, detail): (Result<CheckedRequest, Reason>, Option<&SiteDetail>),
+    (checked, visited): (Result<CheckedRequest, Reason>, Option<&VisitedSite>),
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {
     let checked = checked.map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
@@ -365,16 +363,14 @@ fn follow(
          what is wrong",
         checked.host()
     );
-    let detail = detail.or_else(|| tracer.refuse("site", Reason::NoSite, "", Some(add)))?;
+    let visited = visited.or_else(|| tracer.refuse("site", Reason::NoSite, "", Some(add)))?;
+    let VisitedSite { detail, site, .. } = visited;
     if detail.info.is_waiting {
         let text = format!("labels claim {}, and it is {}", detail.info.name, detail.info.notes.join("; "));
         let next = "a healthy instance; `overlayctl status` on its host says what to correct".to_owned();
         tracer.add("site", TraceOutcome::PathDown, text, Some(next));
         return None;
     }
-    let unread =
-        |fault| tracer.add("site", TraceOutcome::Dropped, format!("this overlayctl cannot read it: {fault}"), None);
-    let site = Site::parse(&detail.info.name, &detail.text).map_err(unread).ok()?;
     let origin = detail
         .info
         .claimed_under
@@ -389,24 +385,21 @@ fn follow(
     {
         shared_settings(tracer, rule, origin)?;
     }
-    certificate(tracer, traced.scheme, &site, detail)?;
+    certificate(tracer, traced.scheme, site, detail)?;
     if let Some(lowest) = site.settings.min_tls.filter(|_| traced.scheme == Scheme::Https) {
         tracer.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
     }
     let identity = site.rules.iter().flat_map(Rule::identity_fields);
     let identity: Vec<_> = identity.filter(|name| !forwarded::is_credential(name)).cloned().collect();
     forwarded::remove_alike(&mut traced.head.headers, &identity);
-    let at = choose_rule(tracer, &site, traced, &checked)?;
+    let at = choose_rule(tracer, site, traced, &checked)?;
     let rule = &site.rules[at];
     if let Some(origin) = detail.origins.get(at) {
         shared_settings(tracer, rule, origin)?;
     }
-    if detail.is_inner && !traced.is_inside && rule.sources.is_empty() && site.settings.visitors.is_empty() {
-        return tracer.deny(traced.client);
-    }
-    visitor::check_refusals(tracer, rule, &detail.refused_devices, "")?;
-    if let Some(pages) = visitor::login_pages(&site, rule).filter(|_| rule.authenticates_client(traced.client)) {
-        visitor::check_refusals(tracer, pages, &detail.refused_devices, ", which has the login's pages")?;
+    visited.check_rule(tracer, rule, "")?;
+    if let Some(pages) = visitor::login_pages(site, rule).filter(|_| rule.authenticates_client(traced.client)) {
+        visited.check_rule(tracer, pages, ", which has the login's pages")?;
     }
     if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string())
         && rule.authenticates_client(traced.client)
@@ -414,9 +407,9 @@ fn follow(
         let fault = detail.faults.get(&login).map_or("", String::as_str);
         tracer.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
     }
-    let to = serve(tracer, (traced, &checked), (&site, rule))?;
+    let to = serve(tracer, (traced, &checked), (site, rule))?;
     let show = if let Some(url) = to.url() {
-        tracer.pass("url", url::describe(&url, &site, rule));
+        tracer.pass("url", url::describe(&url, site, rule));
         format!("see `overlayctl status` on {}", proxy.name)
     } else {
         format!("see `overlayctl service show {}`", to.service)

@@ -6,6 +6,8 @@ use http::request::Parts;
 use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, TraceStep, UpstreamFailure, call};
 use overlay_control::codes::Code;
 use overlay_routes::access::{self, AccessVerdict};
+use overlay_control::first_names;
+use overlay_routes::admission::{AddressesOnly, ClientRefusal, NameScope, SiteClient, admit};
 use overlay_routes::closed::CLOSING_RULE;
 use overlay_routes::matching::{describe, why_not};
 use overlay_routes::normalise::{self, CheckedRequest, PathForm};
@@ -129,9 +131,29 @@ impl RequestTracer {
     }
 
     /// Ends the trace because of the client's address.
-    pub(super) fn deny<T>(&mut self, client: IpAddr) -> Option<T> {
+    pub(super) fn deny<T>(&mut self, rule: &Rule, refusal: ClientRefusal, client: IpAddr) -> Option<T> {
+        if rule.name.as_deref() == Some(CLOSING_RULE) {
+            let cause = "A later release has written the site, so it is closed here.";
+            return self.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
+        }
+        if refusal == ClientRefusal::Denied("visitors") {
+            let cause = format!(
+                "The visitors of this rule are {}.",
+                first_names(rule.visitors.iter().map(ToString::to_string))
+            );
+            let permit = "an entry for this client in every `visitors` that covers the path".to_owned();
+            return self.refuse("visitors", Reason::SourceDenied, &cause, Some(permit));
+        }
         let permit = format!("add {client} to the `sources` of the rule or the site, or take it out of `deny_sources`");
         self.refuse("source", Reason::SourceDenied, "", Some(permit))
+    }
+
+    /// Ends the trace unless a rule of a Gateway or the mesh admits an address.
+    pub(super) fn check_address(&mut self, site: &Site, rule: &Rule, client: IpAddr) -> Option<()> {
+        match admit(site, NameScope::Outer, Some(rule), &SiteClient::outside(client), &AddressesOnly) {
+            Ok(_) => Some(()),
+            Err(refusal) => self.deny(rule, refusal, client),
+        }
     }
 
     /// Picks one of the instances that get requests. `more` and `next` explain that there is none.
@@ -282,13 +304,6 @@ pub(super) fn serve<'a>(
     (traced, checked): (&mut TracedRequest, &CheckedRequest),
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a RuleTarget> {
-    if !rule.admits(traced.client) {
-        if rule.name.as_deref() == Some(CLOSING_RULE) {
-            let cause = "A later release has written the site, so it is closed here.";
-            return tracer.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
-        }
-        return tracer.deny(traced.client);
-    }
     if rule.cors.is_some() && cors::is_preflight(&traced.head) {
         return tracer.refuse("cors", Reason::Preflight, "", None);
     }

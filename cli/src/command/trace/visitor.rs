@@ -2,7 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use overlay_control::api::{DeviceInfo, ProxyHost, RefusedDevice, SiteDetail, Status, TraceOutcome, call};
+use overlay_control::api::{DeviceInfo, ProxyHost, RefusedDevice, SiteDetail, SiteInfo, Status, TraceOutcome, call};
+use overlay_routes::admission::{
+    ClientDirectory, ClientNetwork, ClientRefusal, NameScope, PolicyDemand, SiteClient, admit,
+};
 use overlay_routes::{Reason, Rule, Site};
 use overlay_wire::service::visitor::VisitorEntry;
 
@@ -40,7 +43,9 @@ impl DnsClientKind {
             Self::Host if !site.is_inner => None,
             _ if site.info.is_private => Some(proxy.addresses.clone()),
             Self::Container if !site.entrances.is_empty() => Some(site.entrances.clone()),
-            Self::Device(device) if device.definition.addresses.iter().any(|it| site.listed.contains(it)) => {
+            Self::Device(device)
+                if device.definition.addresses.iter().any(|it| site.members.values().any(|all| all.contains(it))) =>
+            {
                 Some(proxy.addresses.clone())
             }
             _ => site.is_inner.then(|| proxy.addresses.clone()),
@@ -62,60 +67,131 @@ pub(super) fn leave_tunnel(tracer: &mut RequestTracer, device: &DeviceInfo) -> I
     address
 }
 
-/// Returns the site that a client outside the overlay gets. `None` ends the trace, because only private sites have the name.
-pub(super) fn pass_private_sites(
-    context: &mut Context<'_>,
-    tracer: &mut RequestTracer,
-    mut detail: Option<Box<SiteDetail>>,
-) -> Option<Option<Box<SiteDetail>>> {
-    while let Some(site) = detail.take_if(|site| site.info.is_private) {
-        let name = &site.info.name;
-        let parent = name.strip_prefix("*.").unwrap_or(name).split_once('.');
-        let wider = parent.map_or("*".to_owned(), |(_, parent)| format!("*.{parent}"));
-        detail = context.call(call::site::Show { name: wider }).ok().filter(|wider| wider.info.name != *name);
-        detail = detail.filter(|_| site.info.visitors.is_empty());
-
-        let text = format!("{name} is private, so this client is answered as if it did not exist");
-        let Some(wider) = &detail else {
-            let next = "a device or a container that asks the overlay's DNS for the name".to_owned();
-            tracer.add("site", TraceOutcome::Denied, text, Some(next));
-            return None;
-        };
-        tracer.pass("private", format!("{text}, and {} gets the request", wider.info.name));
-    }
-    Some(detail)
+/// A site as it exists for one client.
+pub(super) struct VisitedSite {
+    pub(super) detail: Box<SiteDetail>,
+    pub(super) site: Site,
+    client: SiteClient,
+    /// The name of the device that the client is.
+    device: Option<String>,
 }
 
-/// Ends the trace unless the site's list has the client. Behind a trusted proxy, only ranges count.
-pub(super) fn check_visitor_list(
-    context: &mut Context<'_>,
-    tracer: &mut RequestTracer,
-    site: &SiteDetail,
-    client: IpAddr,
-    is_forwarded: bool,
-) -> Option<()> {
-    let list = &site.info.visitors;
-    if list.is_empty() {
-        return Some(());
+impl ClientDirectory for VisitedSite {
+    fn is_device(&self, _: IpAddr) -> bool {
+        self.device.is_some()
     }
 
-    let devices = context.call(call::device::List).map(|list| list.devices).unwrap_or_default();
-    let device = devices.iter().find(|device| !is_forwarded && device.definition.addresses.contains(&client));
-    let is_in_range =
-        list.iter().flat_map(|text| text.parse::<VisitorEntry>()).any(|visitor| visitor.has_address(client));
-    let name = device.map_or(client.to_string(), |device| format!("device:{}", device.name));
-    if !is_forwarded && site.listed.contains(&client) || device.is_none() && is_in_range {
-        tracer.pass("visitors", format!("{name} is on the list: {}", list.join(", ")));
-        return Some(());
+    fn is_member(&self, entry: &VisitorEntry, peer: IpAddr) -> bool {
+        self.detail.members.get(entry).is_some_and(|all| all.contains(&peer))
+    }
+}
+
+impl VisitedSite {
+    /// Finds the site that a client gets, beginning with the narrowest. `None` ends the trace, because it gets none.
+    pub(super) fn find(
+        context: &mut Context<'_>,
+        tracer: &mut RequestTracer,
+        mut detail: Box<SiteDetail>,
+        client: SiteClient,
+    ) -> Option<Self> {
+        let devices = context.call(call::device::List).map(|list| list.devices).unwrap_or_default();
+        let device = devices.into_iter().find(|it| it.definition.addresses.contains(&client.peer)).map(|it| it.name);
+
+        loop {
+            let name = detail.info.name.clone();
+            if detail.info.is_private && client.network == ClientNetwork::Overlay {
+                detail = context.call(call::site::ShowTo { name: name.clone(), client: client.peer }).unwrap_or(detail);
+            }
+            let unread = |fault| {
+                tracer.add("site", TraceOutcome::Dropped, format!("this overlayctl cannot read it: {fault}"), None)
+            };
+            let site = Site::parse(&name, &detail.text).map_err(unread).ok()?;
+            let visited = Self { detail, site, client, device: device.clone() };
+
+            match visited.admit(None) {
+                // The rule tells more about an inner name.
+                Ok(_) | Err(ClientRefusal::InnerName) => {
+                    visited.show_list(tracer);
+                    return Some(visited);
+                }
+                Err(ClientRefusal::Absent) => detail = pass_private_site(context, tracer, &name)?,
+                Err(ClientRefusal::Hidden("private")) => return end_at_private_site(tracer, &name),
+                Err(_) => return visited.end_at_list(tracer),
+            }
+        }
     }
 
-    let text = format!(
-        "the proxy answers 404, because {name} is not among the visitors of {}: {}",
-        site.info.name,
-        list.join(", ")
-    );
-    tracer.add("visitors", TraceOutcome::Denied, text, Some("an entry for this client in `visitors`".to_owned()));
+    /// Ends the trace unless a rule's lists admit the client, and the policy lets it through to the rule's services.
+    pub(super) fn check_rule(&self, tracer: &mut RequestTracer, rule: &Rule, role: &str) -> Option<()> {
+        let demand = match self.admit(Some(rule)) {
+            Ok(PolicyDemand::Nothing) => return Some(()),
+            Ok(demand) => demand,
+            Err(refusal) => return tracer.deny(rule, refusal, self.client.address()),
+        };
+
+        let is_relevant = |refusal: &&RefusedDevice| {
+            refusal.addresses.contains(&self.client.peer) && refusal.is_listed == (demand == PolicyDemand::NotRefused)
+        };
+        check_refusals(tracer, rule, &Vec::from_iter(self.detail.refused_devices.iter().filter(is_relevant)), role)
+    }
+
+    fn admit(&self, rule: Option<&Rule>) -> Result<PolicyDemand, ClientRefusal> {
+        let scope = if self.detail.is_inner { NameScope::Inner } else { NameScope::Outer };
+        admit(&self.site, scope, rule, &self.client, self)
+    }
+
+    fn client_name(&self) -> String {
+        self.device.as_ref().map_or(self.client.address().to_string(), |name| format!("device:{name}"))
+    }
+
+    fn show_list(&self, tracer: &mut RequestTracer) {
+        let list = &self.detail.info.visitors;
+        if !list.is_empty() {
+            tracer.pass("visitors", format!("{} is on the list: {}", self.client_name(), list.join(", ")));
+        }
+    }
+
+    fn end_at_list(&self, tracer: &mut RequestTracer) -> Option<Self> {
+        let SiteInfo { name, visitors, guarded_by, .. } = &self.detail.info;
+        let text = format!(
+            "the proxy answers 404, because {} is not among the visitors of {name}: {}",
+            self.client_name(),
+            visitors.join(", ")
+        );
+
+        let mut permit = "an entry for this client in `visitors`".to_owned();
+        if !guarded_by.is_empty() {
+            permit += &format!(", also in that of {}", guarded_by.join(" and "));
+        }
+        if let Some(kept) = &self.detail.kept_guards {
+            permit = format!("`overlayctl site forget {name}`, because the name keeps {kept}; and {permit}");
+        }
+        tracer.add("visitors", TraceOutcome::Denied, text, Some(permit));
+        None
+    }
+}
+
+/// Returns the wider site that a client outside the overlay gets in place of a private one.
+fn pass_private_site(context: &mut Context<'_>, tracer: &mut RequestTracer, name: &str) -> Option<Box<SiteDetail>> {
+    let parent = name.strip_prefix("*.").unwrap_or(name).split_once('.');
+    let wider = parent.map_or("*".to_owned(), |(_, parent)| format!("*.{parent}"));
+    let Some(wider) = context.call(call::site::Show { name: wider }).ok().filter(|wider| wider.info.name != name)
+    else {
+        return end_at_private_site(tracer, name);
+    };
+
+    tracer.pass("private", format!("{}, and {} gets the request", private_text(name), wider.info.name));
+    Some(wider)
+}
+
+fn end_at_private_site<T>(tracer: &mut RequestTracer, name: &str) -> Option<T> {
+    let next = "a device or a container that asks the overlay's DNS for the name".to_owned();
+    tracer.add("site", TraceOutcome::Denied, private_text(name), Some(next));
     None
+}
+
+fn private_text(name: &str) -> String {
+    format!("{name} is private, so this client is answered as if it did not exist")
 }
 
 /// The rule of the same site to which a rule sends clients to sign in.
@@ -126,14 +202,9 @@ pub(super) fn login_pages<'a>(site: &'a Site, rule: &Rule) -> Option<&'a Rule> {
 }
 
 /// Ends the trace if one of the client's `refusals` is about a service of the rule. `role` describes that service.
-pub(super) fn check_refusals(
-    tracer: &mut RequestTracer,
-    rule: &Rule,
-    refusals: &[RefusedDevice],
-    role: &str,
-) -> Option<()> {
+fn check_refusals(tracer: &mut RequestTracer, rule: &Rule, refusals: &[&RefusedDevice], role: &str) -> Option<()> {
     for (target, _) in &rule.to.0 {
-        let refusal = refusals.iter().find(|refusal| refusal.service == target.to_string());
+        let refusal = refusals.iter().copied().find(|refusal| refusal.service == target.to_string());
         let Some(RefusedDevice { name, addresses, instance, why, .. }) = refusal else { continue };
 
         let (step, client) = match addresses.first() {

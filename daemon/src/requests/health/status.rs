@@ -206,7 +206,6 @@ impl StatusReport {
             .chain(of_definitions.into_iter().flatten())
             .chain(self.member_state.issuer.load().iter().flat_map(|issuer| issuer.token_warnings(now_ms / 1000)))
             .chain(plan.warnings.iter().cloned())
-            .chain(plan.opened_private_sites(self.packet_path.shared.snapshot.load().tables.policy.rules()))
             .collect()
     }
 

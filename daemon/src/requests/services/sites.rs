@@ -95,7 +95,8 @@ impl SiteRequests {
     pub(crate) async fn site(&self, request: SiteRequest) -> Result<Response, ApiError> {
         match request {
             SiteRequest::List => Ok(Response::Sites(self.sites.plan.load().list.clone())),
-            SiteRequest::Show { name } => self.show(&name),
+            SiteRequest::Show { name } => self.show(&name, None),
+            SiteRequest::ShowTo { name, client } => self.show(&name, Some(client)),
             SiteRequest::Gateways { .. } | SiteRequest::Listeners => Ok(Response::GatewayWays(None)),
             SiteRequest::Report => Ok(Response::GatewayReport(None)),
             SiteRequest::Read { only } => Ok(Response::SiteDefinitions(sites::active_definitions(
@@ -117,15 +118,12 @@ impl SiteRequests {
         }
     }
 
-    fn show(&self, name: &str) -> Result<Response, ApiError> {
+    fn show(&self, name: &str, container: Option<IpAddr>) -> Result<Response, ApiError> {
         let plan = self.sites.plan.load();
         let mut site = plan.site(name).ok_or_else(|| not_found("site", name, "overlayctl site list"))?;
 
-        let serving = plan.list.proxies.iter().filter(|proxy| site.info.proxies.contains(&proxy.name));
-        let addresses: Vec<IpAddr> =
-            serving.flat_map(|proxy| &proxy.hosts).flat_map(|host| &host.addresses).copied().collect();
         let snapshot = self.host_reader.packet_path.shared.snapshot.load();
-        sites::add_clients(&mut site, &snapshot.tables, &self.host_reader.gossip_view.view.load(), &addresses);
+        plan.add_clients(&mut site, container, &snapshot.tables, &self.host_reader.gossip_view.view.load());
         Ok(Response::Site(Box::new(site)))
     }
 
@@ -136,7 +134,7 @@ impl SiteRequests {
         let transaction = self.writer.begin().await?;
         let store = transaction.current.clone();
         let work = move |planner: &mut SitePlanner| planner.forget_guards(&name, &store);
-        let review = self.sites.with_planner("planner of sites", work).await?;
+        let review = self.sites.with_planner("planner of sites", work).await??;
 
         let answer = self.writer.commit(transaction, &[], review).await?.into_done()?;
         self.coordinator.apply_write().await?;

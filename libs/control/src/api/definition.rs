@@ -15,6 +15,8 @@
 //! | The kinds of sites and the mesh | As in their file | Their table as JSON |
 //! | [`SETUP_RECORD`] | `setup` | A JSON object that only `overlayctl` reads |
 
+use std::collections::BTreeSet;
+
 use overlay_wire::Prefix;
 use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId, VersionId};
 use overlay_wire::gossip::NetworkMode;
@@ -128,6 +130,21 @@ pub struct ChangeSet {
     pub trial_ms: Option<u64>,
     /// The source of the texts.
     pub source: ChangeSource,
+    /// The keys that a command's options name. It may remove no other guard of a site. A file has none, because all of it is meant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_keys: Option<NamedKeys>,
+}
+
+/// The keys of a definition that a command's options mention.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NamedKeys {
+    /// Those that it sets, or changes a part of.
+    pub set: BTreeSet<String>,
+    /// Those that it removes.
+    pub unset: BTreeSet<String>,
+    /// Those in the rules that it sets.
+    pub in_rules: BTreeSet<String>,
 }
 
 /// Changes after which some kinds have only the definitions that the sender knows of.

@@ -137,6 +137,31 @@ pub struct ListedClients {
     pub members: BTreeMap<VisitorEntry, BTreeSet<IpAddr>>,
     /// For each client, the instances that the policy forbids it to reach.
     pub denied: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
+    /// The instances of private sites that containers may call.
+    #[serde(skip_serializing_if = "ContainerAccess::is_empty")]
+    pub containers: ContainerAccess,
+}
+
+/// The instances that containers may call, by ranges of addresses within which the policy treats all alike.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerAccess {
+    /// The first address of each range, with a position in `callable`. A range without one has no containers.
+    pub ranges: BTreeMap<IpAddr, Option<usize>>,
+    /// The different sets of instances.
+    pub callable: Vec<BTreeSet<SocketAddr>>,
+}
+
+impl ContainerAccess {
+    /// The instances that a container may call; `None` for an address of anything else.
+    #[must_use]
+    pub fn callable_by(&self, address: IpAddr) -> Option<&BTreeSet<SocketAddr>> {
+        let (_, position) = self.ranges.range(..=address).next_back()?;
+        self.callable.get((*position)?)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
 }
 
 /// Devices (laptops and phones) whose requests a proxy may forward to the same instances.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::sites::SitesEntryKind;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -25,6 +26,13 @@ requests! {
         Show {
             /// The name.
             name: String,
+        } => changes: false; answer: Box<SiteDetail>,
+        /// The same, with the services of a private site that one container may not call.
+        ShowTo {
+            /// The site's name.
+            name: String,
+            /// The container's address.
+            client: IpAddr,
         } => changes: false; answer: Box<SiteDetail>,
         /// The Gateways and Ingresses of Kubernetes that listen for a request. Only their controller answers with a list.
         Gateways {
@@ -107,6 +115,9 @@ pub struct SiteInfo {
     /// Its allow-list of clients; everybody if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub visitors: Vec<String>,
+    /// The definitions around it whose guards it has, such as `the site *.example.com`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guarded_by: Vec<String>,
 }
 
 impl SiteInfo {
@@ -143,9 +154,12 @@ pub struct SiteDetail {
     /// The reason why no instance serves, for each service that has none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub faults: BTreeMap<String, String>,
-    /// The addresses of the devices and containers that its `visitors` name.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub listed: BTreeSet<IpAddr>,
+    /// The addresses that each entry of its `visitors` stands for, other than a range.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<VisitorEntry, BTreeSet<IpAddr>>,
+    /// The guards that it keeps from labels which no longer ask for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_guards: Option<String>,
     /// The addresses that listed containers get for its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub entrances: Vec<IpAddr>,
@@ -176,6 +190,20 @@ pub struct RefusedDevice {
     pub instance: std::net::SocketAddr,
     /// The rule or default that refuses it.
     pub why: String,
+    /// Whether it was judged as a visitor, whom only a rule refuses. Otherwise it needs access of its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_listed: bool,
+}
+
+/// The guards that a name keeps from containers which have stopped or lost it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptGuardInfo {
+    /// The name.
+    pub name: String,
+    /// The guards, with the services that asked for them.
+    pub guards: String,
+    /// The definitions that give another cluster the same guards. One may replace an active definition.
+    pub definitions: Vec<SiteDefinition>,
 }
 
 /// A proxy.
@@ -221,6 +249,9 @@ pub struct SiteList {
     /// In `status`, those of the ports 80 and 443 at which a firewall keeps visitors from this host's proxy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_ports: Vec<u16>,
+    /// The names that keep guards of labels. `status` leaves them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_guards: Vec<KeptGuardInfo>,
 }
 
 /// Requests that a proxy has finished.

@@ -81,8 +81,14 @@ fn file_from_0_3_changes_nothing_and_its_trial_goes_back_to_the_old_meaning() {
     let mut table = site::table(r#"{"to":"a"}"#).unwrap();
     assert!(inherit(&current, &key(), &mut table, 10).unwrap().contains("normalise_paths = true"));
 
-    let proposal =
-        Proposal { current, changes: [].into(), trial_ms: Some(1000), source: ChangeSource::File, now_ms: 10 };
+    let proposal = Proposal {
+        current,
+        changes: [].into(),
+        trial_ms: Some(1000),
+        source: ChangeSource::File,
+        named_keys: None,
+        now_ms: 10,
+    };
     assert!(proposal.edit(&key(), Some(site::text(table))).is_none());
 
     let Some(DefinitionEdit::Write { content, .. }) = proposal.edit(&key(), None) else { panic!("no removal") };

@@ -178,7 +178,7 @@ impl SitesFeature {
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
         let has_devices = !host.snapshot.tables.policy.devices().is_empty();
-        let has_lists = !self.requirements.listed_names.is_empty();
+        let has_lists = self.plan.judges_containers();
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),

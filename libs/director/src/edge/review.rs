@@ -339,8 +339,14 @@ mod tests {
             current.import([ImportedVersion { key, rank: 1, content: Content { text, trial: None }, author }], 1);
         }
 
-        let proposal =
-            Proposal { current, changes: changes.iter().cloned().collect(), trial_ms: None, source, now_ms: 2 };
+        let proposal = Proposal {
+            current,
+            changes: changes.iter().cloned().collect(),
+            trial_ms: None,
+            source,
+            named_keys: None,
+            now_ms: 2,
+        };
         let config = Config::parse("", "empty").unwrap();
         EdgeReviewer {
             proposal: &proposal,

@@ -31,7 +31,14 @@ fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> 
     let overlay = vec!["10.42.0.0/16".parse().unwrap()];
 
     let changes = [(key(), text.map(str::to_owned))].into();
-    let proposal = Proposal { current: current.clone(), changes, trial_ms, source: ChangeSource::File, now_ms: NOW_MS };
+    let proposal = Proposal {
+        current: current.clone(),
+        changes,
+        trial_ms,
+        source: ChangeSource::File,
+        named_keys: None,
+        now_ms: NOW_MS,
+    };
     review(&proposal, &NetworkReviewContext { networks: &networks, used_here: [key().name].into(), overlay })
 }
 

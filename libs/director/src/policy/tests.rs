@@ -18,7 +18,14 @@ const RULES: &str = "# ours\nallow tcp/80 from any to service:api http GET /item
 
 fn review(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> ProposalReview {
     let changes = [(stored::key(), text.map(str::to_owned))].into();
-    let proposal = Proposal { current: current.clone(), changes, trial_ms, source: ChangeSource::File, now_ms: NOW_MS };
+    let proposal = Proposal {
+        current: current.clone(),
+        changes,
+        trial_ms,
+        source: ChangeSource::File,
+        named_keys: None,
+        now_ms: NOW_MS,
+    };
     review_policy(&proposal, &PolicyTracker::default(), Instant::now())
 }
 

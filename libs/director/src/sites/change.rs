@@ -16,7 +16,7 @@ use overlay_wire::edge::PublicAddresses;
 use serde_json::Value;
 
 use super::definitions::SiteOutline;
-use super::{KINDS, SiteContext, exposure, weak_hashes};
+use super::{KINDS, SiteContext, exposure, lost_guards, weak_hashes};
 use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
 /// The most definitions.
@@ -50,6 +50,7 @@ pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
     let mut review = reviewer.review;
     if review.faults.is_empty() {
         exposure::check_closed_rules(proposal, &mut review);
+        lost_guards::check(proposal, here, &mut review);
     }
     if review.edits.is_empty() {
         review.notes.clear();

@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::Problem;
+use overlay_control::api::KeptGuardInfo;
+use overlay_routes::compose::RetainedGuards;
 use overlay_routes::names::{HostNameMap, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
 use overlay_services::Catalogue;
@@ -46,12 +47,12 @@ pub(super) struct SiteClaims {
     /// The claims whose instances are not healthy yet.
     pub(super) starting: BTreeMap<String, ClaimedName>,
     pub(super) refused: Vec<RefusedSiteClaim>,
-    /// The guards that labels have put on whole names, now or earlier.
-    pub(super) kept_guards: BTreeMap<String, ClaimOptions>,
+    /// The guards that labels have put on names, now or earlier.
+    pub(super) kept_guards: BTreeMap<String, RetainedGuards>,
     /// Those of these names that a defined site has, each with that site.
     pub(super) displaced: BTreeMap<String, String>,
-    /// A warning for each name that keeps a guard which no running label asks for.
-    pub(super) kept_warnings: BTreeMap<String, Problem>,
+    /// The names that keep a guard which no running label asks for.
+    pub(super) left_behind: BTreeMap<String, KeptGuardInfo>,
     pub(super) lacks_capacity_for_guards: bool,
     /// The kept guards that do not fit into the document for other hosts.
     pub(super) unpublished_guards: usize,
@@ -128,12 +129,11 @@ pub(super) fn assign(
             _ if !is_host_name(name) => {
                 ("it is not a host name in lower case".to_owned(), "correct the label".to_owned())
             }
-            // A new delegation would take the name from a wildcard site, and from its guards.
             None => match defined.find(name) {
                 Some(site) if *site == name => is_defined(site),
                 Some(site) => (
                     format!("the site {site} has it, and no delegation does"),
-                    "delegate the name with `site allow`, and repeat the guards of that site there".to_owned(),
+                    "delegate the name with `site allow`; it keeps the guards of that site".to_owned(),
                 ),
                 None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow(name, &[])),
             },
@@ -201,6 +201,10 @@ impl SiteClaims {
             let service = &claimant.member.instance.service;
             let (why, next) = match paths.iter().find(|claimed| claimed.path == claimant.claim.path) {
                 Some(claimed) if claimed.service == *service => continue,
+                Some(claimed) if !name_claims.services.contains_key(claimed.service.as_str()) => (
+                    format!("the service {} has stopped, and its name waits for it to restart", claimed.service),
+                    "nothing; the name is free 30 seconds after the stop".to_owned(),
+                ),
                 Some(claimed) => (
                     format!("the service {} has it", claimed.service),
                     "give one of them another name or path, or define a site with a rule for each".to_owned(),

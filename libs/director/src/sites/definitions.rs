@@ -12,7 +12,8 @@ use overlay_definitions::http::ParsedSite;
 use overlay_definitions::http_entries;
 use overlay_definitions::imported;
 use overlay_routes::compose::{
-    BaseDefinition, ClosedReason, ComposedSite, INHERIT_KEY, SettingSet, SettingSets, SiteRecipe, compose,
+    BaseDefinition, ClosedReason, ComposedSite, INHERIT_KEY, OuterGuards, SettingSet, SettingSets, SiteRecipe, compose,
+    is_guard,
 };
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::HostNameMap;
@@ -22,13 +23,14 @@ use overlay_routes::{ProxyDefinition, Site, ValidationError, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
-use super::effective::{DefinitionTexts, MissingGuards};
+use super::effective::{outer_guards, title};
 use super::{SiteContext, has_same_sites};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug, Default)]
 pub(super) struct SiteOutline {
     pub(super) text: String,
+    pub(super) site: Arc<Site>,
     pub(super) settings: SiteSettings,
     pub(super) targets: BTreeSet<RuleTarget>,
     /// The host and port of each server that supplies keys for tokens without TLS.
@@ -41,8 +43,8 @@ pub(super) struct SiteOutline {
     pub(super) has_guards: bool,
     /// The services that decide about its requests.
     pub(super) login_services: BTreeSet<String>,
-    /// The protection of the widest rule that leads to each target.
-    pub(super) protection: BTreeMap<RuleTarget, ProtectionLevel>,
+    /// For a wildcard or a delegation, the guards that it imposes on the definitions within its names.
+    pub(super) outer_guards: Option<Arc<OuterGuards>>,
     /// For a definition, its keys.
     pub(super) base: BaseDefinition,
     /// For a composed site, the inputs that it was made from.
@@ -54,49 +56,23 @@ pub(super) struct SiteOutline {
     pub(super) closed_rules: Vec<(String, ClosedReason)>,
 }
 
-/// How far a rule keeps strangers out.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum ProtectionLevel {
-    None,
-    Limited,
-    Guarded,
-}
-
-impl ProtectionLevel {
-    fn by_target(site: &Site) -> BTreeMap<RuleTarget, Self> {
-        let mut rules = Vec::from_iter(site.rules.iter().rev());
-        rules.sort_by_key(|rule| (rule.exact.is_some() || rule.regex.is_some(), rule.prefix().len()));
-
-        let mut found = BTreeMap::new();
-        for rule in rules {
-            let has_rate = !rule.rate_limit.is_empty() || !site.settings.rate_limit.is_empty();
-            let is_site_guarded = site.settings.is_hidden() || site.settings.client_ca.is_some();
-            let protection = if rule.authenticates() || !rule.sources.is_empty() || is_site_guarded {
-                Self::Guarded
-            } else if has_rate || rule.max_body.is_some() || rule.max_requests.is_some() {
-                Self::Limited
-            } else {
-                Self::None
-            };
-            for (target, _) in &rule.to.0 {
-                found.entry(target.clone()).or_insert(protection);
-            }
-        }
-        found
-    }
-}
-
 impl SiteOutline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
-        Ok(Self::of_definition(text, ParsedSite::parse(name, text)?))
+        Self::of_definition(&DefinitionId::new(DefinitionKind::SITE, name), text, ParsedSite::parse(name, text)?)
     }
 
-    fn parse_delegation(text: &str) -> Result<Self, ValidationError> {
-        Ok(Self::of_definition(text, ParsedSite::parse_delegation(text)?))
+    fn parse_delegation(name: &str, text: &str) -> Result<Self, ValidationError> {
+        let key = DefinitionId::new(DefinitionKind::DELEGATION, name);
+        Self::of_definition(&key, text, ParsedSite::parse_delegation(text)?)
     }
 
-    fn of_definition(text: &str, ParsedSite { base, site }: ParsedSite) -> Self {
-        Self { base, ..Self::of(text, site) }
+    fn of_definition(key: &DefinitionId, text: &str, parsed: ParsedSite) -> Result<Self, ValidationError> {
+        let ParsedSite { base, site } = parsed;
+        let mut outer_guards = None;
+        if key.kind == DefinitionKind::DELEGATION || key.name.starts_with('*') {
+            outer_guards = Some(Arc::new(OuterGuards::of(title(key), &base)?));
+        }
+        Ok(Self { base, outer_guards, ..Self::of(text, site) })
     }
 
     pub(super) fn compose(recipe: &SiteRecipe) -> Self {
@@ -140,12 +116,12 @@ impl SiteOutline {
             checks_sources: site
                 .rules
                 .iter()
-                .any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty() || !rule.skip_login.is_empty()),
+                .any(|rule| rule.client_lists().next().is_some() || !rule.skip_login.is_empty()),
             sources: site.rules.iter().flat_map(|rule| rule.sources.clone()).collect(),
             has_guards: guards::has_any(&site),
             login_services: logins.map(|login| login.to.service.clone()).collect(),
-            protection: ProtectionLevel::by_target(&site),
-            settings: site.settings,
+            settings: site.settings.clone(),
+            site: Arc::new(site),
             ..Self::default()
         }
     }
@@ -196,7 +172,6 @@ pub(super) struct SiteDefinitions {
     pub(super) sets: SettingSets,
     /// The sites that labels have claimed or that name sets, from the last plan.
     pub(super) composed: BTreeMap<String, Arc<SiteOutline>>,
-    pub(super) lacking_guards: Vec<MissingGuards>,
     /// The definitions that cannot be read.
     pub(super) unreadable: Vec<(DefinitionId, ValidationError)>,
     /// The ends of the sites' trials.
@@ -233,7 +208,7 @@ impl SiteDefinitions {
                 }
                 (DefinitionKind::DELEGATION, _) => {
                     reuse_or_parse((&mut before.delegations, &mut self.delegations), name, is_same, || {
-                        SiteOutline::parse_delegation(text)
+                        SiteOutline::parse_delegation(name, text)
                     })
                 }
                 (DefinitionKind::SERVICE_RULES, _) => {
@@ -259,12 +234,19 @@ impl SiteDefinitions {
                 self.unreadable.push((entry.key().clone(), fault));
             }
         }
+    }
 
-        if !self.delegations.is_empty() {
-            let proxies = self.proxies.iter().map(|(name, parsed)| (name.as_str(), parsed.1.clone())).collect();
-            let texts = DefinitionTexts { proxies, text_of: &|key| store.text(key, now_ms) };
-            self.lacking_guards = texts.missing_guards(self.sites.keys().map(String::as_str));
-        }
+    /// The definitions whose guards hold for a name that a site or a delegation serves.
+    pub(super) fn guards_around(&self, name: &str, own: &DefinitionId, stands_alone: bool) -> Vec<Arc<OuterGuards>> {
+        outer_guards(name, own, stands_alone, |key| {
+            let of_kind = if key.kind == DefinitionKind::SITE { &self.sites } else { &self.delegations };
+            of_kind.get(&key.name)?.outer_guards.clone()
+        })
+    }
+
+    /// Whether a definition keeps any client out, itself or by its sets.
+    pub(super) fn has_guards(&self, definition: &SiteOutline) -> bool {
+        definition.has_guards || definition.base.settings.iter().any(|set| is_guard(&self.sets, set))
     }
 
     /// Puts a closed site in the place of a definition.
@@ -276,7 +258,9 @@ impl SiteDefinitions {
         let closed = closed::closed(text);
         match kind {
             DefinitionKind::SITE => replace(&mut self.sites, name, SiteOutline::parse(name, &closed)),
-            DefinitionKind::DELEGATION => replace(&mut self.delegations, name, SiteOutline::parse_delegation(&closed)),
+            DefinitionKind::DELEGATION => {
+                replace(&mut self.delegations, name, SiteOutline::parse_delegation(name, &closed))
+            }
             DefinitionKind::SERVICE_RULES => {
                 replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed))
             }

@@ -50,6 +50,7 @@ pub(super) fn refusals<'a>(
                 instance: judged_flow(&device.addresses, instance)
                     .map_or(instance, |tuple| (tuple.dst, tuple.dst_port).into()),
                 why: refusal.describe(tables),
+                is_listed: device.is_listed,
             });
         }
     }
@@ -103,6 +104,7 @@ pub(super) struct DeviceClient {
     fingerprint: u64,
     /// Whether a site's list has it, so that it needs no access of its own.
     is_listed: bool,
+    is_container: bool,
 }
 
 pub(super) enum DeviceRefusal {
@@ -126,6 +128,11 @@ impl DeviceClient {
         Self { addresses: tables.policy.device_addresses(name), ..Self::default() }
     }
 
+    /// A container of a private site. It may have an address of the other family too, so the proxy's change of family counts as none.
+    pub(super) fn container(address: IpAddr) -> Self {
+        Self { addresses: vec![address], is_container: true, ..Self::default() }
+    }
+
     pub(super) fn listed(address: IpAddr) -> Self {
         Self { addresses: vec![address], is_listed: true, ..Self::default() }
     }
@@ -139,7 +146,7 @@ impl DeviceClient {
         let direct = match judged_flow(&self.addresses, instance) {
             Some(direct) => direct,
             // The proxy changes the family, and rules that name both ends still have to match.
-            None if self.is_listed => FlowTuple {
+            None if self.is_listed || self.is_container => FlowTuple {
                 src: self.addresses[0],
                 ..judged_flow(&[instance.ip()], instance).ok_or(DeviceRefusal::Family)?
             },
@@ -147,7 +154,9 @@ impl DeviceClient {
         };
         // This host ignores labels over its plain links, which a direct call may not use.
         let ends = (EndClass::Member, EndClass::Member);
-        for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
+        let is_to_outside = self.is_container && tables.owner(direct.dst).is_none() && !direct.dst.is_loopback();
+        let between_members = (!is_to_outside).then(|| tables.policy.decide(&direct, ends.0, ends.1));
+        for decision in [tables.decide_again(&direct)].into_iter().chain(between_members) {
             if !(decision.allows() || self.is_listed && is_overridden_by_list(decision)) {
                 return Err(DeviceRefusal::Connection(direct, decision.by));
             }

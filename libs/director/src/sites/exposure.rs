@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_control::api::{ChangeSource, Problem, ProxyRunState};
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
-use overlay_routes::compose::{BaseDefinition, ClosedReason, SETTINGS_KEY, SettingSet};
+use overlay_routes::compose::{BaseDefinition, ClosedReason, SETTINGS_KEY};
 use overlay_routes::proxy::AcmeChallenge;
 use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
@@ -14,7 +14,7 @@ use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::definitions::SiteDefinitions;
-use super::effective::DefinitionTexts;
+use super::effective::{DefinitionTexts, NAME_KINDS, covering_patterns, title};
 use super::listeners::takes_containers;
 use super::proxies::PlannedProxy;
 use super::{SiteContext, privacy};
@@ -117,27 +117,12 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
         }
     }
 
-    let before = |key: &DefinitionId| store.text(key, here.now_ms);
-    let after = |key: &DefinitionId| written.get(key).copied().unwrap_or_else(|| before(key));
-
-    let names = |kind: DefinitionKind| -> BTreeSet<&str> {
-        let keys = store.of_kind(kind).map(|entry| entry.key()).chain(written.keys());
-        keys.filter(|key| key.kind == kind).map(|key| key.name.as_str()).collect()
-    };
-    let (old_texts, new_texts) = (
-        DefinitionTexts::new(names(DefinitionKind::PROXY), &before),
-        DefinitionTexts::new(names(DefinitionKind::PROXY), &after),
-    );
+    let old_texts = DefinitionTexts::active(store, here.now_ms);
+    let new_texts = DefinitionTexts::changed(store, written.iter().map(|(key, text)| (key, *text)), here.now_ms);
+    let before = |key: &DefinitionId| old_texts.text(key);
+    let after = |key: &DefinitionId| new_texts.text(key);
 
     let mut notes = Vec::new();
-    let lacked = old_texts.missing_guards(names(DefinitionKind::SITE).into_iter());
-    for lack in
-        new_texts.missing_guards(names(DefinitionKind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack))
-    {
-        let Problem { what, next, .. } = lack.problem();
-        notes.push(format!("warning: {what}; {next}"));
-    }
-
     for key in written.keys() {
         let name = &key.name;
         if key.kind == DefinitionKind::PROXY {
@@ -177,6 +162,7 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
             None => continue,
         };
         if new_key == *key {
+            notes.extend(inheritance_note(key, &old_texts, &new_texts));
             notes.extend(variable_warning(name, &new));
             notes.extend(privacy::site_notes(name, &new, here));
         }
@@ -199,13 +185,16 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
         };
         let lost = guards::lost(&old, &new);
         if !lost.is_empty() {
-            notes.push(format!("warning: this removes protection from {name}{cause}: {}", first_names(lost)));
+            notes.push(format!(
+                "warning: this removes protection from {name}{cause}: {}",
+                first_names(lost.iter().map(ToString::to_string))
+            ));
         }
         let gained = guards::lost(&new, &old);
         if on_trial.contains(key) && !gained.is_empty() {
             notes.push(format!(
                 "warning: unless you confirm it, {name} loses this protection again: {}",
-                first_names(gained)
+                first_names(gained.iter().map(ToString::to_string))
             ));
         }
         let is_kept = |host: &String| new.settings.hosts.iter().any(|kept| kept == host || kept == ALL_HOSTS);
@@ -220,43 +209,44 @@ pub(super) fn notes(store: &Store, edits: &[DefinitionEdit], here: &SiteContext<
     notes
 }
 
-/// Refuses the changes after which a defined site or a delegation would not go with its sets.
+/// Tells the author of a new definition which guards it gets from around it.
+fn inheritance_note(key: &DefinitionId, before: &DefinitionTexts<'_>, after: &DefinitionTexts<'_>) -> Option<String> {
+    if !NAME_KINDS.contains(&key.kind) || before.text(key).is_some() {
+        return None;
+    }
+    let outer = first_names(after.base(&key.name, key)?.outer.iter().map(|guards| &guards.title));
+    (!outer.is_empty()).then(|| format!("{} has the guards of {outer} too, unless you set `inherit=false`", key.name))
+}
+
+/// Refuses the changes after which a defined site or a delegation would not go with its sets, or with the definitions around it.
 pub(super) fn check_closed_rules(proposal: &Proposal, review: &mut ProposalReview) {
-    let before = |key: &DefinitionId| proposal.current.text(key, proposal.now_ms);
-    let after = |key: &DefinitionId| match proposal.changes.get(key) {
-        Some(text) => text.as_deref(),
-        None => before(key),
-    };
+    let Proposal { current, changes, now_ms, .. } = proposal;
+    let old_texts = DefinitionTexts::active(current, *now_ms);
+    let new_texts =
+        DefinitionTexts::changed(current, changes.iter().map(|(key, text)| (key, text.as_deref())), *now_ms);
+    let shared = changes.keys().find(|key| matches!(key.kind, DefinitionKind::PROXY | DefinitionKind::SETTINGS));
 
-    let mut proxies: BTreeSet<&str> = proposal.outcome(DefinitionKind::PROXY).into_keys().collect();
-    proxies.extend(proposal.current.of_kind(DefinitionKind::PROXY).map(|entry| entry.key().name.as_str()));
-    let (old_texts, new_texts) =
-        (DefinitionTexts::new(proxies.clone(), &before), DefinitionTexts::new(proxies, &after));
-    let with_sets = || new_texts.proxies.iter().filter(|(_, proxy)| !proxy.settings.is_empty());
+    for (key, _) in NAME_KINDS.into_iter().flat_map(|kind| new_texts.of_kind(kind)) {
+        let name = &key.name;
+        let covering = covering_patterns(name).flat_map(|name| NAME_KINDS.map(|kind| DefinitionId::new(kind, &name)));
+        let mut ingredients = [key.clone()].into_iter().chain(covering).chain(shared.cloned());
+        let Some(changed) = ingredients.find(|key| changes.contains_key(key)) else { continue };
+        if !new_texts.base(name, key).is_some_and(|base| base.needs_composing()) {
+            continue;
+        }
+        let Some(Err(closure)) = new_texts.site(name, key) else { continue };
 
-    for kind in [DefinitionKind::SITE, DefinitionKind::DELEGATION] {
-        for (name, text) in proposal.outcome(kind) {
-            if !text.contains(SETTINGS_KEY) && with_sets().next().is_none() {
-                continue;
-            }
-
-            let key = DefinitionId::new(kind, name);
-            let sets = new_texts.base(&key).unwrap_or_default().settings;
-            let sets = sets.into_iter().map(|set| DefinitionId::new(DefinitionKind::SETTINGS, set));
-            let proxies = with_sets().map(|(name, _)| DefinitionId::new(DefinitionKind::PROXY, *name));
-            let mut ingredients = [key.clone()].into_iter().chain(sets).chain(proxies);
-            let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
-            let Some((_, Err(closure))) = new_texts.serving_definition(&key) else { continue };
-
-            // An export has to restore, and removing a set is a way to close its sites.
-            let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
-            let was_closed = matches!(old_texts.serving_definition(&key), Some((_, Err(_))));
-            if !is_restored && !was_closed && !matches!(closure, ClosedReason::MissingSet(_)) {
-                let what = format!("{changed} was refused, and nothing was changed");
-                let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");
-                let next = "docs/reference/sites.md says how sets combine; `inherit = false` leaves a proxy's out";
-                review.refuse(&changed, None, ApiError::new(Code::Invalid, what, why, next));
-            }
+        // An export has to restore, and removing a set is a way to close its sites.
+        let is_restored = proposal.source == ChangeSource::File && old_texts.text(key).is_none();
+        let was_closed = old_texts.text(key).is_some() && matches!(old_texts.site(name, key), Some(Err(_)));
+        if !is_restored && !was_closed && !matches!(closure, ClosedReason::MissingSet(_)) {
+            let what = format!("{changed} was refused, and nothing was changed");
+            let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");
+            let next = format!(
+                "docs/reference/sites.md says how guards add up; `inherit = false` in {} declines those around it",
+                title(key)
+            );
+            review.refuse(&changed, None, ApiError::new(Code::Invalid, what, why, next));
         }
     }
 }
@@ -264,11 +254,7 @@ pub(super) fn check_closed_rules(proposal: &Proposal, review: &mut ProposalRevie
 fn sharing_warning(key: &DefinitionId, before: Option<&str>, after: Option<&str>) -> Option<String> {
     let is_shared = |text: &str| BaseDefinition::of_delegation(text).is_ok_and(|base| base.is_shared);
     let name = &key.name;
-    let is_hiding = |text| SettingSet::parse(name, text).is_ok_and(|set| set.into_site().settings.is_hidden());
     match (key.kind, before?, after) {
-        (DefinitionKind::SETTINGS, before, None) if is_hiding(before) => Some(format!(
-            "warning: paths that name the set {name} now refuse all requests, and the other paths of their names are no longer hidden"
-        )),
         (DefinitionKind::SETTINGS, _, None) => {
             Some(format!("warning: sites that name the set {name} now refuse all requests"))
         }

@@ -3,19 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::Problem;
-use overlay_control::{ProblemCode, first_names};
+use overlay_routes::compose::{RetainedGuards, is_guard};
 use overlay_routes::names::HostNameMap;
 use overlay_routing::definitions::Definitions as Store;
+use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::service::claim::ClaimOptions;
 
-use super::SiteContext;
 use super::claims::{ClaimedName, SiteClaims, conflicting_site};
 use super::definitions::{SiteDefinitions, SiteOutline};
 use super::kept_guards::{KeptGuard, KeptGuards, last_forget_rank};
 use super::name_owners::{ClaimingInstance, ClaimsByName, ClaimsByService};
 use super::paths::ClaimedPath;
 use super::pools::TrustScope;
+use super::{SiteContext, kept_export};
 
 /// The definitions, by the names that they cover.
 struct DefinitionsByName<'a> {
@@ -39,19 +39,20 @@ impl<'a> DefinitionsByName<'a> {
     }
 
     fn needs_its_delegation(&self, name: &str) -> bool {
-        let is_guarded = |it: &SiteOutline| it.has_guards || it.base.settings.iter().any(|set| self.is_guard(set));
-        self.has_wider_site(name) && self.delegation(name).is_some_and(|(_, delegation)| is_guarded(delegation))
+        let is_guarded = |(_, delegation)| self.definitions.has_guards(delegation);
+        self.has_wider_site(name) && self.delegation(name).is_some_and(is_guarded)
     }
 
-    /// Whether a set keeps clients out. One that cannot be used closes its paths.
-    fn is_guard(&self, set: &str) -> bool {
-        !matches!(self.definitions.sets.get(set), Some(Ok(set)) if !set.is_guard())
+    /// Whether a label's guards would hide a whole name, if they were not confined to its path.
+    fn can_hide_name(&self, options: &ClaimOptions) -> bool {
+        let hides = |set: &String| !matches!(self.definitions.sets.get(set), Some(Ok(set)) if !set.can_hide_name());
+        options.is_private || options.visitors.is_some() || options.settings.iter().any(hides)
     }
 
     fn guards_of(&self, claimants: &[&ClaimingInstance<'_>]) -> ClaimOptions {
         let mut guards = ClaimOptions::default();
         claimants.iter().for_each(|claimant| guards.add_guards(&claimant.claim.options));
-        guards.settings.retain(|set| self.is_guard(set));
+        guards.settings.retain(|set| is_guard(&self.definitions.sets, set));
         guards
     }
 }
@@ -72,7 +73,10 @@ impl KeptGuards {
         for (name, guards) in &mut self.0 {
             let rank = last_forget_rank(store, name);
             guards.retain(|guard| guard.since_rank >= rank);
-            guards.iter_mut().for_each(|guard| guard.is_in_use = false);
+            for guard in guards {
+                guard.is_in_use = false;
+                guard.is_path_only |= !guard.path.is_empty() && !owners.can_hide_name(&guard.options);
+            }
         }
 
         let mut capacity = self.free_capacity();
@@ -102,6 +106,7 @@ impl KeptGuards {
                     capacity -= 1;
                     let [service, host, path] = owner.map(str::to_owned);
                     guards.push(KeptGuard {
+                        is_path_only: !path.is_empty(),
                         service,
                         host,
                         path,
@@ -120,7 +125,8 @@ impl KeptGuards {
                 };
                 guard.update(&claimants, guards_of);
                 let is_applied = holds_path || serves_site && guard.options.settings.is_empty();
-                guard.is_in_use = is_applied && guards_of(&claimants).has_guards_of(&guard.options);
+                let is_as_asked = guard.is_path_only || guard.path.is_empty();
+                guard.is_in_use = is_applied && is_as_asked && guards_of(&claimants).has_guards_of(&guard.options);
             }
         }
 
@@ -145,6 +151,7 @@ impl KeptGuard {
     ) {
         let staying: Vec<_> = claimants.iter().copied().filter(|it| !it.member.instance.draining).collect();
         let asked = guards_of(&staying);
+        self.strips = claimants.iter().any(|claimant| claimant.claim.options.strips);
 
         if staying.is_empty() || self.is_partial && !asked.has_guards_of(&self.options) {
             self.options.add_guards(&guards_of(claimants));
@@ -167,11 +174,10 @@ fn by_owner<'a>(services: &ClaimsByService<'a>) -> BTreeMap<[&'a str; 3], Vec<&'
 
 /// Adds a name's guards to whatever serves it now.
 fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owners: &DefinitionsByName<'_>) {
-    let mut kept = ClaimOptions::default();
-    guards.iter().for_each(|guard| kept.add_guards(&guard.options));
     let mut left_behind: Vec<&KeptGuard> = guards.iter().filter(|guard| !guard.is_in_use).collect();
 
-    if let Some((pattern, _)) = owners.delegation(name) {
+    let (retained, owner) = if let Some((pattern, delegation)) = owners.delegation(name) {
+        // The name stays with its delegation, so that no wider site gets its requests.
         if !claims.held.contains_key(name) && owners.has_wider_site(name) {
             let starting = claims.starting.remove(name);
             claims.held.insert(
@@ -179,41 +185,65 @@ fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owne
                 starting.unwrap_or(ClaimedName { paths: Vec::new(), delegation: pattern.clone() }),
             );
         }
-        let Some(claim) = claims.held.get_mut(name).or(claims.starting.get_mut(name)) else { return };
-
-        // Nobody needs to hear of a guard that the name has anyway, as during a restart.
-        let has_anyway = |guard: &KeptGuard| {
-            claim.paths.iter().any(|it| it.path == guard.path && it.options.has_guards_of(&guard.options))
-        };
-        left_behind.retain(|guard| !has_anyway(guard));
-        keep_paths(claim, guards);
-        kept.settings.clear();
+        if let Some(claim) = claims.held.get_mut(name).or(claims.starting.get_mut(name)) {
+            // Nobody needs to hear of a guard that the name has anyway, as during a restart.
+            let has_anyway = |guard: &KeptGuard| {
+                let is_same = |it: &ClaimedPath| it.path == guard.path && it.options.has_guards_of(&guard.options);
+                (guard.is_path_only || guard.path.is_empty()) && claim.paths.iter().any(is_same)
+            };
+            left_behind.retain(|guard| !has_anyway(guard));
+            keep_paths(claim, guards);
+        }
+        (retained_under_delegation(guards), (SitesEntryKind::Delegation, delegation))
     } else if let Some(site) = owners.defined.find(name) {
         claims.displaced.insert(name.to_owned(), (*site).clone());
+        (retained_by_site(guards), (SitesEntryKind::Site, &*owners.definitions.sites[*site]))
     } else {
         return;
-    }
+    };
 
-    claims.kept_guards.insert(name.to_owned(), kept);
     if !left_behind.is_empty() {
-        let problem = Problem {
-            code: ProblemCode::SiteGuardKept.into(),
-            what: format!("{name} keeps {}", first_names(left_behind.into_iter().map(KeptGuard::describe))),
-            why: "a label's guard stays when its container stops or loses the name".to_owned(),
-            next: format!("if the name no longer needs it, run `overlayctl site forget {name}`"),
-        };
-        claims.kept_warnings.insert(name.to_owned(), problem);
+        let info = kept_export::describe(name, &left_behind, &retained, owner, owners.definitions);
+        claims.left_behind.insert(name.to_owned(), info);
     }
+    claims.kept_guards.insert(name.to_owned(), retained);
 }
 
-/// Keeps each set on its path. Without a service, that path stays without instances, so no shorter prefix gets its requests.
+/// The guards that hide the whole of a claimed name. All others stay on their paths.
+fn retained_under_delegation(guards: &[KeptGuard]) -> RetainedGuards {
+    let mut retained = RetainedGuards::default();
+    for guard in guards.iter().filter(|guard| !guard.is_path_only) {
+        retained.everywhere.add_guards(&guard.options);
+        retained.name_sets.extend(guard.options.settings.iter().filter(|_| !guard.path.is_empty()).cloned());
+    }
+    retained.everywhere.settings.clear();
+    retained
+}
+
+/// A defined site may lead any path to the guarded service, so it gets the guards everywhere. Only `visitors` can stay on its path.
+fn retained_by_site(guards: &[KeptGuard]) -> RetainedGuards {
+    let mut retained = RetainedGuards::default();
+    for guard in guards {
+        let mut options = guard.options.clone();
+        if guard.is_path_only && !guard.strips {
+            retained.paths.extend(options.visitors.take().map(|list| (guard.path.clone(), list)));
+        }
+        retained.everywhere.add_guards(&options);
+    }
+    retained
+}
+
+/// Keeps each guard on its path. Without a service, that path stays without instances, so no shorter prefix gets its requests.
 fn keep_paths(claim: &mut ClaimedName, guards: &[KeptGuard]) {
     let is_unclaimed = claim.paths.is_empty();
     for guard in guards {
+        let options = match guard.is_path_only {
+            true => guard.options.clone(),
+            false => ClaimOptions { settings: guard.options.settings.clone(), ..ClaimOptions::default() },
+        };
         if let Some(claimed) = claim.paths.iter_mut().find(|claimed| claimed.path == guard.path) {
-            claimed.options.settings.extend(guard.options.settings.iter().cloned());
-        } else if is_unclaimed || !guard.options.settings.is_empty() {
-            let options = ClaimOptions { settings: guard.options.settings.clone(), ..ClaimOptions::default() };
+            claimed.options.add_guards(&options);
+        } else if is_unclaimed || options != ClaimOptions::default() {
             claim.paths.push(ClaimedPath {
                 path: guard.path.clone(),
                 service: guard.service.clone(),

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 
 use overlay_control::first_names;
-use overlay_routes::names::is_below;
 use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::service::claim::ClaimOptions;
 use serde::{Deserialize, Serialize};
 
-use super::effective::covering_patterns;
+use super::effective::{covering_patterns, covers};
 use crate::definitions::ProposalReview;
 
 /// The most guards that a host keeps.
@@ -36,6 +35,12 @@ pub(super) struct KeptGuard {
     pub(super) is_partial: bool,
     /// Whether every host can see it in a running instance that serves the name.
     pub(super) is_in_use: bool,
+    /// Whether a label with a path guards only that path. A record of 0.6.0 says no, and goes on hiding the whole name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_path_only: bool,
+    /// Whether the label strips its path, so that the service has the guarded pages at other paths.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) strips: bool,
     /// The rank of the name's last `site forget` before it was seen. A later one ends it.
     pub(super) since_rank: u64,
 }
@@ -55,6 +60,7 @@ impl KeptGuards {
                 own.retain(|guard| guard.since_rank >= rank);
                 if let Some(guard) = own.iter_mut().find(|guard| guard.owner() == theirs.owner()) {
                     guard.options.add_guards(&theirs.options);
+                    guard.is_path_only &= theirs.is_path_only;
                 } else if free_capacity > 0 {
                     free_capacity -= 1;
                     own.push(theirs.clone());
@@ -84,11 +90,8 @@ impl KeptGuards {
 
     /// Returns the edit that ends the guards of a name, or of all names below a wildcard, with what that opens.
     pub(super) fn forget(&self, pattern: &str, store: &Store) -> ProposalReview {
-        let is_meant = |name: &str| {
-            name == pattern || pattern == "*" || pattern.strip_prefix("*.").is_some_and(|domain| is_below(name, domain))
-        };
         let mut lost: BTreeMap<&String, Vec<&KeptGuard>> = BTreeMap::new();
-        for (name, guard) in self.all().filter(|(name, guard)| is_meant(name) && !guard.is_in_use) {
+        for (name, guard) in self.all().filter(|(name, guard)| covers(pattern, name) && !guard.is_in_use) {
             lost.entry(name).or_default().push(guard);
         }
         if lost.is_empty() {
@@ -105,6 +108,11 @@ impl KeptGuards {
         let base = store.current(&key).map(|entry| entry.id());
         let edit = DefinitionEdit::Write { key, base, content: Content { text: None, trial: None } };
         ProposalReview { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
+    }
+
+    /// Whether any guard is on a name, or on a name below a wildcard.
+    pub(super) fn has_name(&self, pattern: &str) -> bool {
+        self.0.keys().any(|name| covers(pattern, name))
     }
 
     fn all(&self) -> impl Iterator<Item = (&String, &KeptGuard)> {
@@ -129,7 +137,8 @@ impl KeptGuard {
 
         let guards =
             if descriptions.is_empty() { "the delegation's guards".to_owned() } else { descriptions.join(" and ") };
-        format!("{guards} of {}{} on {}", self.service, self.path, self.host)
+        let scope = if self.is_path_only || self.path.is_empty() { "" } else { " for the whole name" };
+        format!("{guards} of {}{} on {}{scope}", self.service, self.path, self.host)
     }
 }
 

@@ -5,25 +5,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{
-    CertificateState, PoolInstance, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure,
+    CertificateState, KeptGuardInfo, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure,
     pool_key,
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
-use overlay_routes::ValidationError;
 use overlay_routes::names::{HostNameMap, certificate_names, is_below};
 use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{AvailableSources, CertificateSource};
-use overlay_routes::values::RuleTarget;
+use overlay_routes::values::{Range, RuleTarget};
+use overlay_routes::{Site, ValidationError};
 use overlay_wire::definition::DefinitionId;
 use overlay_wire::edge::PublicAddresses;
 use overlay_wire::gossip::sites::EntryParts;
-use overlay_wire::service::visitor::VisitorEntry;
 use overlay_wire::{HostId, Prefix};
 
 use super::backend_access::{self, BackendAccess, MAX_RULES};
 use super::claims::SiteClaims;
 use super::definitions::{MeshDefinitions, SiteDefinitions, SiteOutline};
-use super::effective::MissingGuards;
 use super::findings::{self, SiteFinding};
 use super::pools::{self, SitePool, TrustScope};
 use super::proxies::PlannedProxy;
@@ -66,6 +64,9 @@ pub struct SitesPlan {
     /// The host's ports for HTTP and HTTPS, while its proxy listens at them.
     pub proxy_ports: Option<[u16; 2]>,
     pub(crate) urls: UrlNeeds,
+    /// For each proxy, the ranges whose word about a client's address it takes.
+    pub(crate) forwarders: BTreeMap<String, Vec<Range>>,
+    pub(super) has_private_sites: bool,
     details: HostNameMap<PlannedSiteDetail>,
     /// The claims that wait for their first healthy instance. No proxy knows them.
     waiting_claims: BTreeMap<String, PlannedSiteDetail>,
@@ -107,7 +108,7 @@ impl SitesPlan {
         let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.id == Some(here.own)));
         plan.add_proxies(proxies, own, here);
         plan.add_failures(proxies);
-        composition::update(definitions, &claims, &plan.tables.domain);
+        composition::update(definitions, &claims, &plan.tables.domain, here);
         let definers = here.definer_names();
         let hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let held = hosts.flat_map(|host| {
@@ -126,7 +127,7 @@ impl SitesPlan {
                 claim: definitions.composed.contains_key(name).then_some(name.as_str()),
             };
             let serving: Vec<&PlannedProxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
-            let mut found = findings::closed_rule_findings(name, outline, claim);
+            let found = findings::closed_rule_findings(name, outline, claim);
             let targets = outline.services(here);
             for target in &targets {
                 let key = pool_key(target, &scope.describe());
@@ -143,7 +144,6 @@ impl SitesPlan {
                     .pools
                     .entry(key.clone())
                     .or_insert_with(|| composition::pool(outline, claim, target, scope, here));
-                found.extend(findings::unguarded_instances(name, outline, target, pool, here));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| backend_access.open(&proxy.name, to, here));
                     for to in pool.destinations.iter().filter(|to| urls.is_own_server(to)) {
@@ -168,9 +168,12 @@ impl SitesPlan {
                 trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
                 is_private: outline.settings.private,
                 visitors: outline.settings.visitors.iter().map(ToString::to_string).collect(),
+                guarded_by: outline.recipe.base.outer.iter().map(|guards| guards.title.clone()).collect(),
                 ..SiteInfo::default()
             };
-            info.notes.extend(claims.kept_warnings.get(name).map(|kept| format!("{}; {}", kept.what, kept.next)));
+            info.notes.extend(
+                claims.left_behind.get(name).map(kept_warning).map(|kept| format!("{}; {}", kept.what, kept.next)),
+            );
             let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
             if claims.starting.contains_key(name) {
                 plan.add_waiting_claim(info, detail, is_served_here);
@@ -191,8 +194,10 @@ impl SitesPlan {
             }
             plan.add_site(info, detail, &serving, is_served_here);
         }
-        plan.warnings = definitions.lacking_guards.iter().map(MissingGuards::problem).collect();
-        plan.warnings.extend(claims.kept_warnings.values().take(MAX_SHOWN).cloned());
+        // The guards of a name that nobody serves affect no request, so only `site list` shows them.
+        let of_sites = claims.left_behind.values().filter(|kept| definitions.composed.contains_key(&kept.name));
+        plan.warnings = of_sites.take(MAX_SHOWN).map(kept_warning).collect();
+        plan.list.kept_guards = claims.left_behind.values().cloned().collect();
         plan.add_rules(backend_access.rules(proxies, host));
         plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
         plan.add_faults(definitions, claims);
@@ -205,6 +210,9 @@ impl SitesPlan {
     fn add_proxies(&mut self, proxies: &[PlannedProxy], own: Option<&PlannedProxy>, here: &SiteContext<'_>) {
         let (config, hosts) = (here.config, || proxies.iter().flat_map(|proxy| &proxy.hosts));
         self.list.proxies = proxies.iter().map(PlannedProxy::info).collect();
+        for PlannedProxy { name, definition, .. } in proxies {
+            self.forwarders.insert(name.clone(), [&definition.trusted[..], &definition.proxy_protocol].concat());
+        }
         self.waiting = hosts().filter_map(|host| host.id).filter(|id| *id != here.own).collect();
         self.facts.addresses = hosts().flat_map(|host| &host.presence.addresses).copied().collect();
         let public = proxies.iter().filter(|proxy| !proxy.definition.public.is_empty()).map(|proxy| PublicProxy {
@@ -364,7 +372,11 @@ impl SitesPlan {
                 ));
                 if !wider_hosts.is_empty() && (is_served_here || ignored.contains(self.tables.host.as_str())) {
                     let (owner, command) = match set {
-                        Some(set) => (format!("the set {set}"), format!("site settings set {set}")),
+                        Some(set) => match set.split(' ').collect::<Vec<_>>()[..] {
+                            [_, "site", name] => (set.clone(), format!("site set '{name}'")),
+                            [_, _, name] => (set.clone(), format!("site allow '{name}'")),
+                            _ => (format!("the set {set}"), format!("site settings set {set}")),
+                        },
                         None => ("the site".to_owned(), format!("site set '{name}'")),
                     };
                     let next = format!("if they are yours: `overlayctl {command} --hosts {wider_hosts}`");
@@ -395,6 +407,7 @@ impl SitesPlan {
             };
             self.tables.sites.get_or_insert_default().push(site);
         }
+        self.has_private_sites |= info.is_private;
         self.list.sites.push(info);
         self.details.insert(&name, detail);
     }
@@ -402,16 +415,20 @@ impl SitesPlan {
     /// Adds the addresses of the sites with lists, and keeps a hidden wildcard from answering for the public sites below it and for
     /// the overlay's own names.
     pub(super) fn add_hidden_names(&mut self, pool: &[Prefix]) {
-        for detail in self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()) {
-            let info = &self.list.sites[detail.at];
-            let addresses =
-                visitors::addresses(&detail.outline.settings.visitors, &info.proxies, &self.list, &self.facts, pool);
-            self.facts.listed_names.insert(info.name.clone(), addresses);
+        for detail in self.details.values() {
+            let (info, entries) =
+                (&self.list.sites[detail.at], BTreeSet::from_iter(detail.outline.site.visitors().cloned()));
+            if !entries.is_empty() {
+                let addresses =
+                    visitors::addresses(entries.into_iter().collect(), &info.proxies, &self.list, &self.facts, pool);
+                self.facts.listed_names.insert(info.name.clone(), addresses);
+            }
         }
 
         let hidden = self.facts.private_names.keys().chain(self.facts.listed_names.keys());
         let domains: Vec<String> = hidden.filter_map(|name| Some(name.strip_prefix("*.")?.to_owned())).collect();
-        let public = self.list.sites.iter().filter(|site| !site.is_private && site.visitors.is_empty());
+        let public =
+            self.list.sites.iter().filter(|site| !site.is_private && !self.facts.listed_names.contains_key(&site.name));
         for name in public.map(|site| &site.name).chain([&format!("*.{}", self.tables.domain)]) {
             if domains.iter().any(|domain| is_below(name, domain)) {
                 self.facts.private_names.insert(name.clone(), None);
@@ -419,13 +436,23 @@ impl SitesPlan {
         }
     }
 
-    /// The lists of the sites that have one, each with those of the site's pools that this host's proxy has.
-    pub(super) fn lists(&self) -> impl Iterator<Item = (&[VisitorEntry], Vec<&Vec<PoolInstance>>)> {
-        self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()).map(|detail| {
+    /// The sites that are served, each with the instances that this host's proxy has for it.
+    pub(super) fn sites_with_instances(&self) -> impl Iterator<Item = (&Site, impl Iterator<Item = SocketAddr>)> {
+        self.details.values().map(|detail| {
             let pools =
                 detail.targets.iter().filter_map(|target| self.tables.pools.get(&pool_key(target, &detail.scope)));
-            (&detail.outline.settings.visitors[..], pools.collect())
+            (&*detail.outline.site, pools.flatten().map(|instance| instance.address))
         })
+    }
+
+    /// Whether a proxy's tables depend on what the policy lets containers call.
+    pub(crate) fn judges_containers(&self) -> bool {
+        self.has_private_sites || !self.facts.listed_names.is_empty()
+    }
+
+    /// The rules of the site that has this very name.
+    pub(crate) fn parsed_site(&self, name: &str) -> Option<&Arc<Site>> {
+        self.details.get(name).or_else(|| self.waiting_claims.get(name)).map(|detail| &detail.outline.site)
     }
 
     /// The settings of the sites that are served.
@@ -523,7 +550,13 @@ impl SitesPlan {
             refused_devices: Vec::new(),
             origins: detail.outline.origins.clone(),
             faults: detail.outline.targets.iter().filter_map(fault).collect(),
-            listed: BTreeSet::new(),
+            members: BTreeMap::new(),
+            kept_guards: self
+                .list
+                .kept_guards
+                .binary_search_by_key(&&info.name, |kept| &kept.name)
+                .ok()
+                .map(|at| self.list.kept_guards[at].guards.clone()),
             entrances: self.facts.listed_names.get(&info.name).and_then(|it| it.entrances.clone()).unwrap_or_default(),
             published_names: detail.published_names(),
         })
@@ -556,8 +589,17 @@ impl SitesPlan {
             more: sites.len().saturating_sub(MAX_IN_STATUS),
             proxies,
             delegations: delegations.clone(),
-            blocked_ports: Vec::new(),
+            ..SiteList::default()
         })
+    }
+}
+
+fn kept_warning(KeptGuardInfo { name, guards, .. }: &KeptGuardInfo) -> Problem {
+    Problem {
+        code: ProblemCode::SiteGuardKept.into(),
+        what: format!("{name} keeps {guards}"),
+        why: "a label's guard stays when its container stops or loses the name".to_owned(),
+        next: format!("if the name no longer needs it, run `overlayctl site forget {name}`"),
     }
 }
 

@@ -4,14 +4,17 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::ApiError;
 use overlay_control::api::ProxyState;
+use overlay_control::{ApiError, Code};
+use overlay_routing::definitions::Definitions;
 use overlay_wire::HostId;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::sites::{self, EntryParts, SitesEntries};
 use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
 use super::definitions::SiteDefinitions;
+use super::effective::covers;
 use super::inputs::{GossipInputs, SiteInputs};
 use super::kept_guards::KeptGuards;
 use super::lookups::NameLookups;
@@ -115,7 +118,7 @@ impl SitePlanner {
         plan.facts.confirmed_devices = devices::confirmed_devices(&proxies, &here);
         plan.add_hidden_names(&here.config.overlay.pool);
         if let Some(filter) = &inputs.device_filter {
-            plan.tables.listed = visitors::table(plan.lists(), &plan.facts, &filter.tables, here.view, here.endpoint);
+            plan.tables.listed = visitors::table(&plan, &filter.tables, &here);
             plan.tables.devices = devices::device_groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
@@ -163,9 +166,19 @@ impl SitePlanner {
     }
 
     /// Returns the edit that ends the guards which labels have left on a name, or on the names below a wildcard.
-    #[must_use]
-    pub fn forget_guards(&self, name: &str, store: &overlay_routing::definitions::Definitions) -> ProposalReview {
-        self.guards.forget(name, store)
+    ///
+    /// # Errors
+    /// When nothing has that name, which is likely a typing error.
+    pub fn forget_guards(&self, name: &str, store: &Definitions) -> Result<ProposalReview, ApiError> {
+        let SiteDefinitions { sites, composed, delegations, .. } = &self.definitions;
+        let mut names = sites.keys().chain(composed.keys()).chain(delegations.keys());
+        let is_repeated = store.current(&DefinitionId::new(DefinitionKind::KEPT_GUARDS, name)).is_some();
+        if !self.guards.has_name(name) && !is_repeated && !names.any(|known| covers(name, known)) {
+            let (why, next) =
+                ("no site has this name, and no guard is kept on it", "`overlayctl site list` shows both");
+            return Err(ApiError::new(Code::NotFound, format!("there is nothing to forget about `{name}`"), why, next));
+        }
+        Ok(self.guards.forget(name, store))
     }
 
     /// Hands the contents of the file to `persist`.

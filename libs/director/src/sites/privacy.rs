@@ -4,25 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_dataplane::policy::SITE_PORTS;
 use overlay_routes::public_names::{is_public_name, ordered_name};
 use overlay_routes::site::{CertificateSource, SiteSettings};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
-use overlay_wire::gossip::networks::DEFAULT_NETWORK;
-use overlay_wire::policy::{FilterAction, FilterRule, Selector};
 use overlay_wire::service::visitor::VisitorEntry;
 
 use super::SiteContext;
-use super::definitions::{SiteDefinitions, SiteOutline};
+use super::definitions::SiteDefinitions;
 use super::effective::DefinitionTexts;
 use super::plan::SitesPlan;
 use super::proxies::PlannedProxy;
 use crate::definitions::Proposal;
-
-/// The label of a proxy's endpoint.
-const PROXY_LABEL: &str = "proxy";
 
 /// The warnings about the proxies that every host shows.
 pub(super) fn warnings(
@@ -82,16 +76,14 @@ pub(super) fn site_notes(name: &str, site: &Site, here: &SiteContext<'_>) -> Vec
         ));
     } else if settings.private && needs_rules {
         notes.push(format!(
-            "warning: a device can open {name} only if the policy lets it call each server and login itself; \
+            "warning: a device or container can open {name} only if the policy lets it call each server and login itself; \
              with `visitors = \"devices\"` in place of `private`, it needs no rule"
         ));
     }
 
     let devices = &here.view.devices.by_name;
     let unknown = first_names(
-        settings
-            .visitors
-            .iter()
+        site.visitors()
             .filter(|visitor| match visitor {
                 VisitorEntry::Device(device) => !devices.contains_key(device),
                 VisitorEntry::Network(network) => here.view.networks.prefixes(network).is_none(),
@@ -122,16 +114,9 @@ impl SitesPlan {
     /// The notes on a proposal that depend on the sites and keys in use.
     #[must_use]
     pub fn notes_on(&self, proposal: &Proposal) -> Vec<String> {
-        let after = |key: &DefinitionId| match proposal.changes.get(key) {
-            Some(text) => text.as_deref(),
-            None => proposal.current.text(key, proposal.now_ms),
-        };
-        let before = |key: &DefinitionId| proposal.current.text(key, proposal.now_ms);
-        let old = DefinitionTexts::new(
-            proposal.current.of_kind(DefinitionKind::PROXY).map(|entry| entry.key().name.as_str()),
-            &before,
-        );
-        let new = DefinitionTexts::new(proposal.outcome(DefinitionKind::PROXY).into_keys(), &after);
+        let Proposal { current, changes, now_ms, .. } = proposal;
+        let old = DefinitionTexts::active(current, *now_ms);
+        let new = DefinitionTexts::changed(current, changes.iter().map(|(key, text)| (key, text.as_deref())), *now_ms);
 
         let mut notes = self.publication_notes(proposal, &old, &new);
         for proxy in self.list.proxies.iter().filter(|proxy| !proxy.authority_holders.is_empty()) {
@@ -225,38 +210,5 @@ impl SitesPlan {
         };
         notes.extend(published.into_iter().map(note));
         notes
-    }
-
-    /// The warning about a policy that lets containers call a proxy, and so opens all its private sites to them.
-    #[must_use]
-    pub fn opened_private_sites(&self, rules: &[FilterRule]) -> Option<Problem> {
-        let is_proxy = |end: &Selector| matches!(end, Selector::Label { key, .. } if key == PROXY_LABEL);
-        let has_proxy = |end: &Selector| match end {
-            Selector::Network(name) => name == DEFAULT_NETWORK,
-            Selector::Prefix(prefix) => self.facts.addresses.iter().any(|address| prefix.contains(*address)),
-            end => is_proxy(end),
-        };
-        let place = rules.iter().position(|rule| {
-            let is_from_containers = !is_proxy(&rule.from)
-                && matches!(rule.from, Selector::Network(_) | Selector::Label { .. } | Selector::Service(_));
-            let has_port = rule.ports.is_empty()
-                || rule.ports.iter().any(|ports| SITE_PORTS.iter().any(|port| ports.contains(*port)));
-            rule.action == FilterAction::Allow
-                && is_from_containers
-                && has_proxy(&rule.to)
-                && has_port
-                && rule.from != rule.to
-        })?;
-
-        let is_open = |(_, site): &(_, &SiteOutline)| {
-            site.settings.private && site.settings.visitors.is_empty() && site.sources.is_empty()
-        };
-        let sites = first_names(self.settings().filter(is_open).map(|(info, _)| &info.name));
-        (!sites.is_empty()).then(|| Problem {
-            code: ProblemCode::SitePrivacy.into(),
-            what: format!("rule {} opens every private site to its sources: {sites}", place + 1),
-            why: "a container that may call a proxy's own address reaches all its private sites".to_owned(),
-            next: "name those containers in the `visitors` of the sites that they need, and remove the rule".to_owned(),
-        })
     }
 }

@@ -1,9 +1,12 @@
 //! Plans for a host h1 that may define sites, beside hosts that may not.
 
 mod changes;
+mod commands;
 mod guards;
 mod kept_guards;
 mod labels;
+mod outer_guards;
+mod requests;
 mod restarts;
 mod urls;
 

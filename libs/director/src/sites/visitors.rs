@@ -5,16 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ListedClients, PoolInstance, ProxyRunState, SiteDetail, SiteList};
+use overlay_control::api::{ListedClients, ProxyRunState, SiteDetail, SiteList};
 use overlay_dataplane::PacketTables;
-use overlay_routes::Site;
-use overlay_routes::site::SiteSettings;
+use overlay_routes::admission::{ClientDirectory, NameScope, PolicyDemand, SiteClient, admit};
+use overlay_routes::{Rule, Site};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::policy::{FilterAction, Selector, project};
 use overlay_wire::service::visitor::VisitorEntry;
 
 use super::devices::{self, DeviceClient};
+use super::{SiteContext, SitesPlan, container_access};
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::{ClusterView, ListedName, ProxyRequirements};
 
@@ -58,98 +59,119 @@ impl<'a> KnownVisitors<'a> {
     }
 }
 
-/// Builds the table of this host's proxy, which has these addresses.
-pub(super) fn table<'a>(
-    lists: impl Iterator<Item = (&'a [VisitorEntry], Vec<&'a Vec<PoolInstance>>)>,
-    requirements: &ProxyRequirements,
-    tables: &PacketTables,
-    view: &ClusterView,
-    proxy: &[IpAddr],
-) -> Option<ListedClients> {
-    let mut instances: BTreeMap<&VisitorEntry, BTreeSet<SocketAddr>> = BTreeMap::new();
-    for (list, pools) in lists {
-        for visitor in list {
-            instances
-                .entry(visitor)
-                .or_default()
-                .extend(pools.iter().copied().flatten().map(|instance| instance.address));
-        }
+impl ClientDirectory for KnownVisitors<'_> {
+    fn is_device(&self, peer: IpAddr) -> bool {
+        self.tables.policy.device_name(peer).is_some()
     }
-    if instances.is_empty() {
+
+    fn is_member(&self, entry: &VisitorEntry, peer: IpAddr) -> bool {
+        entry.range().is_none() && self.addresses_of(entry).contains(&peer)
+    }
+}
+
+/// Builds the table of this host's proxy.
+pub(super) fn table(plan: &SitesPlan, tables: &PacketTables, here: &SiteContext<'_>) -> Option<ListedClients> {
+    if !plan.judges_containers() {
         return None;
     }
 
-    let population = KnownVisitors::new(tables, view, &requirements.addresses);
+    let mut instances: BTreeMap<&VisitorEntry, BTreeSet<SocketAddr>> = BTreeMap::new();
+    let mut of_private_sites = BTreeSet::new();
+    for (site, own) in plan.sites_with_instances() {
+        let own = Vec::from_iter(own);
+        for visitor in BTreeSet::from_iter(site.visitors()) {
+            instances.entry(visitor).or_default().extend(&own);
+        }
+        of_private_sites.extend(own.into_iter().filter(|_| site.settings.private));
+    }
+
+    let population = KnownVisitors::new(tables, here.view, &plan.facts.addresses);
     let can_refuse =
         tables.policy.rules().iter().any(|rule| rule.action != FilterAction::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
     for (visitor, instances) in instances {
         let addresses_of = population.addresses_of(visitor);
-        for member in addresses_of.iter().filter(|member| can_refuse || tables.policy.device_name(**member).is_some()) {
+        for member in addresses_of.iter().filter(|member| can_refuse || population.is_device(**member)) {
             let client = DeviceClient::listed(*member);
-            for instance in instances.iter().filter(|instance| client.check(tables, **instance, proxy).is_err()) {
+            for instance in instances.iter().filter(|instance| client.check(tables, **instance, here.endpoint).is_err())
+            {
                 table.denied.entry(*member).or_default().insert(*instance);
             }
         }
-        if !matches!(visitor, VisitorEntry::Range(_)) {
+        if visitor.range().is_none() {
             table.members.insert(visitor.clone(), addresses_of);
         }
+    }
+    if plan.has_private_sites {
+        table.containers = container_access::table(&of_private_sites, tables, here);
     }
     Some(table)
 }
 
-/// Adds to a site who is on its list, and whom the proxies with these addresses keep from its services.
-pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &ClusterView, proxies: &[IpAddr]) {
-    let settings = Site::parse(&site.info.name, &site.text).map(|site| site.settings).unwrap_or_default();
-    if settings.confines_devices() {
-        site.refused_devices = devices::refused_devices(tables, &site.pools, proxies);
-    }
+impl SitesPlan {
+    /// Adds to a site who is on its lists, and whom its proxies keep from its services. `container` is judged as one of a private site.
+    pub fn add_clients(
+        &self,
+        detail: &mut SiteDetail,
+        container: Option<IpAddr>,
+        tables: &PacketTables,
+        view: &ClusterView,
+    ) {
+        let Some(site) = self.parsed_site(&detail.info.name) else { return };
+        let serving = self.list.proxies.iter().filter(|proxy| detail.info.proxies.contains(&proxy.name));
+        let proxies: Vec<IpAddr> =
+            serving.flat_map(|proxy| &proxy.hosts).flat_map(|host| host.addresses.clone()).collect();
 
-    let population = KnownVisitors::new(tables, view, proxies);
-    let mut judged = BTreeSet::new();
-    for visitor in &settings.visitors {
-        let addresses_of = population.addresses_of(visitor);
-        if !matches!(visitor, VisitorEntry::Range(_)) {
-            site.listed.extend(&addresses_of);
+        if site.settings.private || site.settings.visitors.is_empty() {
+            detail.refused_devices = devices::refused_devices(tables, &detail.pools, &proxies);
         }
-        judged.extend(addresses_of);
+
+        let population = KnownVisitors::new(tables, view, &proxies);
+        let mut judged = BTreeSet::new();
+        for visitor in BTreeSet::from_iter(site.visitors()) {
+            let addresses = population.addresses_of(visitor);
+            judged.extend(&addresses);
+            if visitor.range().is_none() {
+                detail.members.insert(visitor.clone(), addresses);
+            }
+        }
+
+        let named =
+            |address| (tables.policy.device_name(address).map_or("", |name| name), DeviceClient::listed(address));
+        let container = container.filter(|address| container_access::is_container(*address, tables, view));
+        let clients = judged.into_iter().map(named).chain(container.map(|it| ("", DeviceClient::container(it))));
+        detail.refused_devices.extend(devices::refusals(clients, tables, &detail.pools, &proxies));
     }
-    let named = |address| (tables.policy.device_name(address).map_or("", |name| name), DeviceClient::listed(address));
-    site.refused_devices.extend(devices::refusals(judged.into_iter().map(named), tables, &site.pools, proxies));
 }
 
-/// Whether a site's list, and its confinement of devices, let a client inside the overlay through to some instances.
+/// Whether a rule of a site lets a client through to its instances, apart from logins.
 pub(crate) fn admits_client(
-    settings: &SiteSettings,
-    client: IpAddr,
+    (site, scope, rule): (&Site, NameScope, &Rule),
+    client: &SiteClient,
     instances: &[SocketAddr],
     proxies: &[IpAddr],
     tables: &PacketTables,
     view: &ClusterView,
 ) -> bool {
-    let passes =
-        |client: &DeviceClient| instances.iter().all(|instance| client.check(tables, *instance, proxies).is_ok());
-    let device = tables.policy.device_name(client);
-    if let Some(name) = device
-        && settings.confines_devices()
-        && !passes(&DeviceClient::device(tables, name))
-    {
-        return false;
-    }
-    if settings.visitors.is_empty() {
-        return true;
-    }
+    let peer = client.peer;
+    let is_container = container_access::is_container(peer, tables, view);
+    let labels = view.identities.labels(peer).unwrap_or_default();
+    let directory =
+        KnownVisitors { tables, view, containers: Vec::from_iter(is_container.then_some((peer, &*labels))) };
 
-    let labels = view.identities.labels(client).unwrap_or_default();
-    let containers = if device.is_some() { Vec::new() } else { vec![(client, &*labels)] };
-    let population = KnownVisitors { tables, view, containers };
-    settings.visitors.iter().any(|visitor| population.addresses_of(visitor).contains(&client))
-        && passes(&DeviceClient::listed(client))
+    let judged = match (admit(site, scope, Some(rule), client, &directory), tables.policy.device_name(peer)) {
+        (Err(_), _) => return false,
+        (Ok(PolicyDemand::Allowed), Some(device)) => DeviceClient::device(tables, device),
+        (Ok(PolicyDemand::Allowed), None) if is_container => DeviceClient::container(peer),
+        (Ok(PolicyDemand::NotRefused), device) if is_container || device.is_some() => DeviceClient::listed(peer),
+        (Ok(_), _) => return true,
+    };
+    instances.iter().all(|instance| judged.check(tables, *instance, proxies).is_ok())
 }
 
 /// Returns the addresses of a site that these proxies serve.
 pub(super) fn addresses(
-    visitors: &[VisitorEntry],
+    visitors: Vec<VisitorEntry>,
     proxies: &[String],
     list: &SiteList,
     requirements: &ProxyRequirements,
@@ -173,9 +195,5 @@ pub(super) fn addresses(
     ];
     let listener_addresses = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
 
-    ListedName {
-        visitors: visitors.to_vec(),
-        proxies: own,
-        entrances: may_have_containers.then_some(listener_addresses),
-    }
+    ListedName { visitors, proxies: own, entrances: may_have_containers.then_some(listener_addresses) }
 }

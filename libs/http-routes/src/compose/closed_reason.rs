@@ -13,14 +13,18 @@ pub enum ClosedReason {
     UnreadableSet(String, ValidationError),
     #[error("its claim cannot be read: {0}")]
     BadClaim(String),
-    #[error("two of its sets, labels and definition have values for `{0}` that conflict")]
+    #[error("its definition, its labels, its sets and the definitions around it have values for `{0}` that conflict")]
     Conflict(String),
     #[error("its keys are incompatible: {0}")]
     Invalid(#[from] ValidationError),
-    #[error("the rule for {0} cannot be combined with the paths of its labels and sets")]
+    #[error("the rule for {0} cannot be combined with its other rules, labels and sets")]
     Entangled(String),
     #[error("`sources` would open this inner name to clients outside the overlay, which a label may not do")]
     OpensInnerName,
+    #[error("`{0}` covers a whole name, and only one of its paths asks for it")]
+    WholeName(&'static str),
+    #[error("labels that are meant to guard its container have no effect here: {0:.200}")]
+    ForeignGuard(String),
     #[error("with `passthrough` the proxy sees no paths")]
     Passthrough,
     #[error("its rules and paths together are too large for one site")]

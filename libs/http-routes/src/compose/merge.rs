@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_wire::service::TimeSpan;
+use overlay_wire::service::{TimeSpan, visitor};
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
@@ -27,6 +27,7 @@ type CombineFn = fn(&Value, &Value) -> Option<Value>;
 fn treatment(key: &str) -> Option<(KeyRole, CombineFn)> {
     Some(match key {
         "sources" => (KeyRole::Guard, intersection),
+        "visitors" => (KeyRole::Guard, common_visitors),
         // The composer works this one out from all logins together.
         "skip_login" => (KeyRole::Guard, |one, _| Some(one.clone())),
         "deny_sources" | "rate_limit" => (KeyRole::Guard, union),
@@ -97,6 +98,11 @@ pub(super) fn intersection(one: &Value, other: &Value) -> Option<Value> {
         let covered = narrow.iter().filter(|inner| wide.iter().any(|outer| outer.0.covers(&inner.0)));
         common.extend(covered.map(|range| range.0.to_string()));
     }
+    (!common.is_empty()).then(|| json!(common))
+}
+
+fn common_visitors(one: &Value, other: &Value) -> Option<Value> {
+    let common = visitor::common(&read(one.clone()).ok()?, &read(other.clone()).ok()?);
     (!common.is_empty()).then(|| json!(common))
 }
 

@@ -7,10 +7,14 @@ use std::sync::Arc;
 use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::is_service_name;
 use overlay_wire::service::visitor::VisitorEntry;
+use serde_json::Value;
 
 use super::closed_reason::ClosedReason;
+use super::foreign::ForeignGuard;
+use super::outer::OuterGuards;
 use super::set::SettingSet;
 use crate::ProxyDefinition;
+use crate::admission::NameScope;
 use crate::closed::{items, rules};
 use crate::site::{self, KeyTable};
 use crate::values::{RuleTarget, ValidationError, quoted, read};
@@ -30,12 +34,16 @@ pub type SettingSets = BTreeMap<String, Result<Arc<SettingSet>, ValidationError>
 pub struct BaseDefinition {
     /// The keys for proxies, which have not been checked.
     pub text: String,
-    /// The sets that it names.
+    /// The sets that it names, or gets from around it.
     pub settings: BTreeSet<String>,
     /// Whether services may share its names without naming each other.
     pub is_shared: bool,
-    /// Whether it declines the sets of its proxies, and differs from a delegation around it on purpose.
+    /// Whether it declines the guards around it: the sets of its proxies, and the definitions that cover its name.
     pub stands_alone: bool,
+    /// The definitions around it that have guards.
+    pub outer: Vec<Arc<OuterGuards>>,
+    /// Those of `settings` that come from around it, each with the clients that may skip its login.
+    inherited: BTreeMap<String, Option<Value>>,
 }
 
 impl BaseDefinition {
@@ -67,39 +75,108 @@ impl BaseDefinition {
             return Err(ValidationError::new(SETTINGS_KEY, why));
         }
         let inherits = table.remove(INHERIT_KEY).map(read).transpose().map_err(|fault| fault.below(INHERIT_KEY))?;
-        Ok(Self { text: site::text(table), settings, is_shared: false, stands_alone: inherits == Some(false) })
+        Ok(Self { text: site::text(table), settings, stands_alone: inherits == Some(false), ..Self::default() })
     }
 
-    /// Adds the sets of the proxies that serve it. `is_inner` says whether the name lies in the overlay's domain.
+    /// Adds the guards around it: the sets of the proxies that serve it, and the definitions in `outer`.
     #[must_use]
-    pub fn with_sets_of<'a>(
+    pub fn surrounded_by<'a>(
         mut self,
         proxies: impl IntoIterator<Item = (&'a str, &'a ProxyDefinition)>,
-        is_inner: bool,
+        outer: Vec<Arc<OuterGuards>>,
+        scope: NameScope,
         all: &SettingSets,
     ) -> Self {
-        let mut proxies = proxies.into_iter().filter(|(_, proxy)| !proxy.settings.is_empty()).peekable();
-        if self.stands_alone || proxies.peek().is_none() {
+        let inherits = !self.stands_alone;
+        let mut proxies = proxies.into_iter().filter(|(_, proxy)| inherits && !proxy.settings.is_empty()).peekable();
+        if proxies.peek().is_none() && outer.is_empty() {
             return self;
         }
         let Ok(mut table) = site::table(&self.text) else { return self };
 
-        // `sources` and `visitors` open an inner name to outside clients, and a proxy's are meant to restrict.
         let names_clients = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.has_allow_list());
         let is_open =
             rules(&table).chain([&table]).any(|rule| rule.contains_key("sources") || rule.contains_key("visitors"))
                 || self.settings.iter().any(names_clients);
 
         let named = table.get("proxies").map(items);
-        let serving = proxies.filter(|(name, _)| named.is_none_or(|named| named.iter().any(|it| it == name)));
-        self.settings.extend(serving.flat_map(|(_, proxy)| proxy.settings.iter().cloned()));
+        let is_served_by = |proxy: &str| named.is_none_or(|named| named.iter().any(|it| it == proxy));
+        for (_, proxy) in proxies.filter(|(name, _)| is_served_by(name)) {
+            self.inherited.extend(proxy.settings.iter().map(|set| (set.clone(), None)));
+        }
+        for guards in outer {
+            // Its guards never see the requests of another proxy.
+            if guards.proxies.is_empty() || guards.proxies.iter().any(|proxy| is_served_by(proxy)) {
+                self.inherit(guards, all);
+            }
+        }
+        self.settings.extend(self.inherited.keys().cloned());
 
-        if is_inner && !is_open && self.settings.iter().any(names_clients) {
+        // `sources` and `visitors` open an inner name to outside clients, and those from around it are meant to restrict.
+        let has_list = self.settings.iter().any(names_clients) || self.outer.iter().any(|it| it.has_allow_list());
+        if scope == NameScope::Inner && !is_open && has_list {
             table.insert("private".to_owned(), true.into());
             self.text = site::text(table);
         }
         self
     }
+
+    fn inherit(&mut self, guards: Arc<OuterGuards>, all: &SettingSets) {
+        let sets: Vec<&String> = guards.settings.iter().filter(|set| is_guard(all, set)).collect();
+        if sets.is_empty() && !guards.has_own_guards() {
+            return;
+        }
+
+        for set in sets {
+            let skip_login = self.inherited.entry(set.clone()).or_insert_with(|| guards.skip_login.clone());
+            if *skip_login != guards.skip_login {
+                *skip_login = None;
+            }
+        }
+        if guards.layer.is_some() {
+            self.inherited.insert(guards.title.clone(), None);
+        }
+        self.outer.push(guards);
+    }
+
+    /// Whether anything has to be added to its own keys.
+    #[must_use]
+    pub fn needs_composing(&self) -> bool {
+        !self.settings.is_empty() || !self.outer.is_empty()
+    }
+
+    /// If a set comes from around it, the clients that may skip the set's login.
+    pub(super) fn inherited_exemption(&self, set: &str) -> Option<Option<&Value>> {
+        self.inherited.get(set).map(Option::as_ref)
+    }
+
+    /// Whether a name in `settings` stands for a definition around it, and not for a set.
+    #[must_use]
+    pub fn is_outer(&self, name: &str) -> bool {
+        self.outer.iter().any(|guards| guards.title == name)
+    }
+
+    /// Whether only a definition around it has brought in a layer.
+    pub(super) fn is_from_outer(&self, name: &str) -> bool {
+        self.outer.iter().any(|guards| guards.title == name || guards.settings.contains(name))
+    }
+}
+
+/// Whether a set keeps clients out. One that cannot be used closes its paths.
+#[must_use]
+pub fn is_guard(all: &SettingSets, set: &str) -> bool {
+    !matches!(all.get(set), Some(Ok(set)) if !set.is_guard())
+}
+
+/// The guards of labels that have no part in a site any more.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RetainedGuards {
+    /// Those that hold for all its paths.
+    pub everywhere: ClaimOptions,
+    /// The sets whose `visitors`, `private` and `client_ca` hold for the whole name, although only a path names them.
+    pub name_sets: BTreeSet<String>,
+    /// The lists of single paths.
+    pub paths: Vec<(String, BTreeSet<VisitorEntry>)>,
 }
 
 /// One path of a claimed name.
@@ -126,8 +203,9 @@ pub struct SiteRecipe {
     pub base: BaseDefinition,
     /// Its claimed paths; none for a defined site.
     pub parts: Vec<ClaimedPart>,
-    /// The guards of labels that have no part in it any more. They hold for all its paths.
-    retained_guards: ClaimOptions,
+    /// The targets whose containers ask another proxy for a guard.
+    pub foreign_guards: BTreeMap<RuleTarget, ForeignGuard>,
+    retained: RetainedGuards,
     sets: SettingSets,
 }
 
@@ -136,22 +214,61 @@ impl SiteRecipe {
     #[must_use]
     pub fn new(name: &str, base: BaseDefinition, parts: Vec<ClaimedPart>, all: &SettingSets) -> Self {
         let named = base.settings.iter().chain(parts.iter().flat_map(|part| &part.options.settings));
-        let sets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
-        Self { name: name.to_owned(), is_inner: false, base, parts, retained_guards: ClaimOptions::default(), sets }
+        let mut sets: SettingSets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
+        sets.extend(base.outer.iter().filter_map(|guards| Some((guards.title.clone(), Ok(guards.layer.clone()?)))));
+        Self { name: name.to_owned(), base, parts, sets, ..Self::default() }
     }
 
     /// Adds the guards of labels that have no part in it any more.
-    pub fn keep(&mut self, guards: &ClaimOptions, all: &SettingSets) {
-        self.retained_guards.add_guards(guards);
-        self.sets.extend(guards.settings.iter().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))));
+    pub fn keep(&mut self, guards: &RetainedGuards, all: &SettingSets) {
+        let named = guards.everywhere.settings.iter().chain(&guards.name_sets);
+        self.sets.extend(named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))));
+        self.retained = guards.clone();
     }
 
-    pub(super) fn labels(&self) -> impl Iterator<Item = &ClaimOptions> {
-        self.parts.iter().map(|part| &part.options).chain([&self.retained_guards])
+    /// Whether what some parts ask for holds for the whole name: the part without a path asks for it, or all do.
+    fn is_for_whole_name(&self, asks: impl Fn(&ClaimOptions) -> bool) -> bool {
+        let root = self.parts.iter().find(|part| part.path.is_empty());
+        root.is_some_and(|root| asks(&root.options))
+            || !self.parts.is_empty() && self.parts.iter().all(|part| asks(&part.options))
     }
 
+    pub(super) fn is_private_by_label(&self) -> bool {
+        self.retained.everywhere.is_private || self.is_for_whole_name(|options| options.is_private)
+    }
+
+    /// The lists that labels have put on the whole name.
     pub(super) fn label_visitor_lists(&self) -> impl Iterator<Item = BTreeSet<VisitorEntry>> {
-        self.labels().filter_map(|options| options.visitors.clone())
+        let of_parts = self.parts.iter().filter_map(|part| part.options.visitors.as_ref());
+        let of_name =
+            of_parts.filter(|list| self.is_for_whole_name(|options| options.visitors.as_ref() == Some(*list)));
+        of_name.chain(&self.retained.everywhere.visitors).cloned()
+    }
+
+    /// The lists that labels have put on single paths, themselves or by naming a set.
+    pub(super) fn path_visitor_lists(&self) -> Vec<(&str, BTreeSet<VisitorEntry>)> {
+        let mut lists: Vec<_> = self.retained.paths.iter().map(|(path, list)| (path.as_str(), list.clone())).collect();
+        for ClaimedPart { path, options, .. } in &self.parts {
+            let own =
+                options.visitors.clone().filter(|_| !self.is_for_whole_name(|it| it.visitors == options.visitors));
+            let sets = options.settings.iter().filter(|set| !self.covers_name(set));
+            let of_sets = sets.filter_map(|set| self.set(set).ok()?.visitors());
+            lists.extend(own.into_iter().chain(of_sets).map(|list| (path.as_str(), list)));
+        }
+        lists
+    }
+
+    /// Whether a set's `visitors`, `private` and `client_ca` hold for the whole name.
+    pub(super) fn covers_name(&self, set: &str) -> bool {
+        self.base.settings.contains(set)
+            || self.retained.everywhere.settings.contains(set)
+            || self.retained.name_sets.contains(set)
+            || self.is_for_whole_name(|options| options.settings.contains(set))
+    }
+
+    /// The usable sets of which that is so.
+    pub(super) fn name_sets(&self) -> impl Iterator<Item = (&String, &SettingSet)> {
+        self.usable_sets().filter(|(name, _)| self.covers_name(name))
     }
 
     /// The sets that are named and can be read.
@@ -169,7 +286,7 @@ impl SiteRecipe {
 
     pub(super) fn applies_everywhere(&self, set: &str) -> bool {
         self.base.settings.contains(set)
-            || self.retained_guards.settings.contains(set)
+            || self.retained.everywhere.settings.contains(set)
             || self.parts.iter().all(|part| part.options.settings.contains(set))
     }
 
@@ -181,14 +298,15 @@ impl SiteRecipe {
     /// The sets that hold for a part, or for the paths without one.
     pub(super) fn settings_of<'a>(&'a self, part: Option<&'a ClaimedPart>) -> BTreeSet<&'a String> {
         let of_part = part.into_iter().flat_map(|part| &part.options.settings);
-        self.base.settings.iter().chain(&self.retained_guards.settings).chain(of_part).collect()
+        self.base.settings.iter().chain(&self.retained.everywhere.settings).chain(of_part).collect()
     }
 
-    /// The prefixes at which a part begins or ends.
+    /// The prefixes at which a part or a list begins or ends.
     pub(super) fn boundaries(&self) -> impl Iterator<Item = &String> {
-        self.parts.iter().flat_map(|part| {
+        let of_parts = self.parts.iter().flat_map(|part| {
             let ends = part.options.except.iter().filter(|path| is_within(path, &part.path));
             ends.chain([&part.path])
-        })
+        });
+        of_parts.chain(self.retained.paths.iter().map(|(path, _)| path))
     }
 }

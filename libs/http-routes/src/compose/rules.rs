@@ -6,13 +6,14 @@ use std::ptr;
 
 use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
 use overlay_wire::service::claim::is_within;
+use overlay_wire::service::visitor::VisitorEntry;
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
 use super::layer::{LayerEntry, PathRegion, RuleLayer};
 use super::merge::{self, KeyRole};
 use super::recipe::{ClaimedPart, SiteRecipe};
-use crate::closed::refusing_keys;
+use crate::closed::{NOBODY, refusing_keys};
 use crate::forwarded::{USER, is_alike};
 use crate::matching::describe;
 use crate::rule::Rule;
@@ -31,6 +32,15 @@ pub struct RuleProvenance {
 pub(super) struct RuleComposer<'a> {
     recipe: &'a SiteRecipe,
     base: &'a RuleLayer,
+    name: NameGuards,
+    /// The lists that labels have put on single paths.
+    path_lists: Vec<(&'a str, BTreeSet<VisitorEntry>)>,
+}
+
+/// The guards that the whole name has already.
+pub(super) struct NameGuards {
+    pub(super) visitors: BTreeSet<VisitorEntry>,
+    pub(super) is_private: bool,
 }
 
 /// The requests of one composed rule: those of a region that one rule of the base takes.
@@ -48,6 +58,10 @@ struct LayerChoice<'a> {
     entry: &'a LayerEntry,
     /// Whether only a label has asked for the layer.
     is_by_label: bool,
+    /// Whether a definition around the site has brought it in.
+    is_outer: bool,
+    /// The clients that may skip its login, unless it names some itself.
+    exemption: Option<&'a Value>,
 }
 
 impl RuleCell<'_> {
@@ -75,8 +89,8 @@ impl RuleCell<'_> {
 }
 
 impl<'a> RuleComposer<'a> {
-    pub(super) fn new(recipe: &'a SiteRecipe, base: &'a RuleLayer) -> Self {
-        Self { recipe, base }
+    pub(super) fn new(recipe: &'a SiteRecipe, base: &'a RuleLayer, name: NameGuards) -> Self {
+        Self { recipe, base, name, path_lists: recipe.path_visitor_lists() }
     }
 
     pub(super) fn rules(&self) -> Result<Vec<(KeyTable, RuleProvenance)>, ClosedReason> {
@@ -102,7 +116,8 @@ impl<'a> RuleComposer<'a> {
             if bytes > MAX_TEXT_BYTES {
                 return Err(ClosedReason::TooLarge);
             }
-            let settings = self.recipe.settings_of(part).into_iter().cloned().collect();
+            let sets = self.recipe.settings_of(part).into_iter();
+            let settings = sets.filter(|name| !self.recipe.base.is_outer(name)).cloned().collect();
             rules.push((rule, RuleProvenance { settings, closure }));
         }
         Ok(rules)
@@ -144,9 +159,10 @@ impl<'a> RuleComposer<'a> {
         }
 
         let choices = self.choices(cell, part)?;
+        self.check_whole_name_keys(part)?;
         let deciding_rule = deciding_rule(&choices)?;
         if deciding_rule.is_some_and(|deciding_rule| ptr::eq(deciding_rule, cell.entry))
-            && self.skips_settings(cell.entry, part)
+            && self.skips_guards(cell, part)
         {
             return Err(cell.entry.entangled_reason());
         }
@@ -183,9 +199,10 @@ impl<'a> RuleComposer<'a> {
             }
         }
         keys.remove("skip_login");
-        keys.extend(skip_login_ranges(cell, self.base, &all).map(|ranges| ("skip_login".to_owned(), ranges)));
+        keys.extend(skip_login_ranges(&all).map(|ranges| ("skip_login".to_owned(), ranges)));
         check_identity_headers(&all)?;
         self.check_inner_name(&all)?;
+        self.add_path_lists(&mut keys, cell, &all)?;
 
         if let Some(part) = claimant {
             route_to(&mut keys, part, &cell.region)?;
@@ -195,13 +212,70 @@ impl<'a> RuleComposer<'a> {
         Ok(keys)
     }
 
-    /// Whether a rule within one part leads to the service of another, and so around the sets of that one.
-    fn skips_settings(&self, entry: &LayerEntry, part: Option<&ClaimedPart>) -> bool {
+    /// Whether a rule within one part leads to the service of another, and so around the guards of that one.
+    fn skips_guards(&self, cell: &RuleCell<'_>, part: Option<&ClaimedPart>) -> bool {
         let applied = self.recipe.settings_of(part);
-        let is_reached = |other: &&ClaimedPart| entry.rule.to.0.iter().any(|(to, _)| to.service == other.to.service);
+        let is_reached =
+            |other: &&ClaimedPart| cell.entry.rule.to.0.iter().any(|(to, _)| to.service == other.to.service);
 
-        let mut reached = self.recipe.parts.iter().filter(is_reached);
-        reached.any(|other| other.options.fault.is_some() || !self.recipe.settings_of(Some(other)).is_subset(&applied))
+        self.recipe.parts.iter().filter(is_reached).any(|other| {
+            let mut lists = self.path_lists.iter().filter(|(path, _)| is_within(&other.path, path));
+            other.options.fault.is_some()
+                || !self.recipe.settings_of(Some(other)).is_subset(&applied)
+                || lists.any(|(path, _)| !is_within(cell.region.path(), path))
+                || self.check_whole_name_keys(Some(other)).is_err()
+        })
+    }
+
+    /// Closes a path that asks for a guard which only a whole name can have. Applying it would take the other paths off the web.
+    fn check_whole_name_keys(&self, part: Option<&ClaimedPart>) -> Result<(), ClosedReason> {
+        let Some(ClaimedPart { options, .. }) = part else { return Ok(()) };
+        if options.is_private && !self.name.is_private {
+            return Err(ClosedReason::WholeName("private"));
+        }
+
+        for name in options.settings.iter().filter(|name| !self.recipe.covers_name(name)) {
+            let settings = &self.recipe.set(name)?.layer.site.settings;
+            if settings.client_ca.is_some() {
+                return Err(ClosedReason::WholeName("client_ca"));
+            }
+            if settings.private && !self.name.is_private {
+                return Err(ClosedReason::WholeName("private"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the lists of all paths around a cell, so a partner's path within a guarded one is guarded too.
+    fn add_path_lists(
+        &self,
+        keys: &mut KeyTable,
+        cell: &RuleCell<'_>,
+        choices: &[LayerChoice<'_>],
+    ) -> Result<(), ClosedReason> {
+        for (_, list) in self.path_lists.iter().filter(|(path, _)| is_within(cell.region.path(), path)) {
+            if list.is_empty() {
+                return Err(ClosedReason::Conflict("visitors".to_owned()));
+            }
+            merge::insert(keys, "visitors", &json!(list))?;
+        }
+
+        // A list spares a device the access that it needs to get past `sources`. Only the definition with those `sources` may grant that.
+        let own = || choices.iter().filter(|choice| !choice.is_outer);
+        let has_list = |choice: &LayerChoice<'_>| {
+            !choice.is_by_label
+                && (!choice.entry.rule.visitors.is_empty() || !choice.layer.site.settings.visitors.is_empty())
+        };
+        if self.name.is_private || own().any(has_list) || own().all(|choice| choice.entry.rule.sources.is_empty()) {
+            return Ok(());
+        }
+
+        let mut list = keys.get("visitors").map_or(Ok(self.name.visitors.clone()), |list| read(list.clone()))?;
+        if list.iter().any(VisitorEntry::is_about_devices) {
+            list.retain(|entry| !entry.is_about_devices());
+            keys.insert("visitors".to_owned(), if list.is_empty() { json!(NOBODY) } else { json!(list) });
+        }
+        Ok(())
     }
 
     /// The rule of each layer that applies to a cell.
@@ -211,18 +285,32 @@ impl<'a> RuleComposer<'a> {
         part: Option<&'a ClaimedPart>,
     ) -> Result<Vec<LayerChoice<'a>>, ClosedReason> {
         let named = self.recipe.settings_of(part);
-        for name in &named {
+        // A set of the part without a path may be what hides the whole name.
+        let of_root = self.recipe.part_at("/").into_iter().flat_map(|root| &root.options.settings);
+        for name in named.iter().copied().chain(of_root) {
             self.recipe.set(name)?;
         }
 
-        let mut choices = vec![LayerChoice { layer: self.base, entry: cell.entry, is_by_label: false }];
+        let base = &self.recipe.base;
+        let mut choices = vec![LayerChoice {
+            layer: self.base,
+            entry: cell.entry,
+            is_by_label: false,
+            is_outer: false,
+            exemption: None,
+        }];
         for (name, set) in self.recipe.usable_sets() {
             let entry = set.layer.winner(&cell.region);
             // The pages of a login lie outside the path that it guards.
             let has_page = entry.forwards() || entry.blocks() && part.is_none();
             if named.contains(name) || has_page && !entry.region.path().is_empty() {
-                let is_by_label = !self.recipe.base.settings.contains(name);
-                choices.push(LayerChoice { layer: &set.layer, entry, is_by_label });
+                choices.push(LayerChoice {
+                    layer: &set.layer,
+                    entry,
+                    is_by_label: !base.settings.contains(name),
+                    is_outer: base.is_from_outer(name),
+                    exemption: base.inherited_exemption(name).unwrap_or(cell.entry.keys.get("skip_login")),
+                });
             }
         }
         Ok(choices)
@@ -244,7 +332,7 @@ impl<'a> RuleComposer<'a> {
     }
 
     fn check_inner_name(&self, choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
-        let mut with_sources = choices.iter().filter(|choice| !choice.entry.rule.sources.is_empty()).peekable();
+        let mut with_sources = choices.iter().filter(|choice| choice.entry.rule.lists_clients()).peekable();
         if self.recipe.is_inner && with_sources.peek().is_some() && with_sources.all(|choice| choice.is_by_label) {
             return Err(ClosedReason::OpensInnerName);
         }
@@ -332,13 +420,10 @@ fn after_stripping<'a>(
     }
 }
 
-/// The clients that every login of a cell lets skip. Those of the site's own rule may also skip a set's login that names none.
-fn skip_login_ranges(cell: &RuleCell<'_>, base: &RuleLayer, choices: &[LayerChoice<'_>]) -> Option<Value> {
+/// The clients that every login of a cell lets skip.
+fn skip_login_ranges(choices: &[LayerChoice<'_>]) -> Option<Value> {
     let logins = choices.iter().filter(|choice| choice.entry.rule.authenticates());
-    let mut ranges = logins.map(|login| {
-        let of_site = cell.entry.keys.get("skip_login").filter(|_| !ptr::eq(login.layer, base));
-        login.entry.keys.get("skip_login").or(of_site)
-    });
+    let mut ranges = logins.map(|login| login.entry.keys.get("skip_login").or(login.exemption));
 
     let first = ranges.next()??.clone();
     ranges.try_fold(first, |common, next| merge::intersection(&common, next?))

@@ -6,7 +6,7 @@ use overlay_wire::service::visitor::VisitorEntry;
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
-use super::layer::RuleLayer;
+use super::layer::{LayerEntry, RuleLayer};
 use super::merge;
 use crate::site::{self, DESTINATIONS, KeyTable, Site, TlsVersion};
 use crate::values::{RuleTarget, ValidationError};
@@ -43,9 +43,10 @@ impl SettingSet {
         if let Some(key) = DESTINATIONS.into_iter().find(|key| written.contains_key(*key)) {
             return Err(ValidationError::new(key, "a set has a destination only in a rule for a path"));
         }
-        let layer = RuleLayer::parse(name, written.clone())?;
+        let set = Self::unchecked(name, written)?;
+        let Self { written, layer, .. } = &set;
 
-        check_keys(&written, &SITE_KEYS)?;
+        check_keys(written, &SITE_KEYS)?;
         let rules = written.get("rule").and_then(Value::as_array).into_iter().flatten();
         for (rule, number) in rules.filter_map(Value::as_object).zip(1..) {
             check_keys(rule, &CONDITIONS).map_err(|fault| fault.below(&format!("rule {number}")))?;
@@ -70,6 +71,13 @@ impl SettingSet {
                 "a set needs an https:// URL, or the keys themselves in `jwt.keys`",
             ));
         }
+
+        Ok(set)
+    }
+
+    /// Parses keys that have passed as those of a site.
+    pub(super) fn unchecked(name: &str, written: KeyTable) -> Result<Self, ValidationError> {
+        let layer = RuleLayer::parse(name, written.clone())?;
 
         let mut limits = KeyTable::new();
         if !layer.site.settings.rate_limit.is_empty() {
@@ -103,6 +111,17 @@ impl SettingSet {
         crate::guards::has_any(&self.layer.site)
     }
 
+    /// Whether [`Self::guards_for_rule`] has all its guards: no rule adds one, and none is for a whole name.
+    #[must_use]
+    pub fn has_same_guards_everywhere(&self) -> bool {
+        let default = super::outer::guard_keys(self.layer.default());
+        let adds_guard = |entry: &LayerEntry| {
+            entry.blocks() || super::outer::guard_keys(entry).iter().any(|(key, value)| default.get(key) != Some(value))
+        };
+        let settings = &self.layer.site.settings;
+        !settings.private && settings.client_ca.is_none() && !self.layer.entries.iter().any(adds_guard)
+    }
+
     pub(super) fn visitors(&self) -> Option<BTreeSet<VisitorEntry>> {
         let list = &self.layer.site.settings.visitors;
         (!list.is_empty()).then(|| list.iter().cloned().collect())
@@ -110,20 +129,35 @@ impl SettingSet {
 
     /// Whether it has `sources` or `visitors`, which open an inner name.
     pub(super) fn has_allow_list(&self) -> bool {
-        self.visitors().is_some() || self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
+        self.visitors().is_some() || self.layer.site.rules.iter().any(crate::Rule::lists_clients)
     }
 
-    /// Adds its requirements for the TLS handshake, which hold for a whole name.
-    pub(super) fn add_site_keys(&self, site: &mut KeyTable) -> Result<(), ClosedReason> {
-        if let Some(authorities) = self.written.get("client_ca") {
-            merge::insert(site, "client_ca", authorities)?;
-        }
+    /// Whether it has a guard that once covered a whole name, even if a label named the set for one path.
+    #[must_use]
+    pub fn can_hide_name(&self) -> bool {
+        let settings = &self.layer.site.settings;
+        settings.is_hidden() || settings.client_ca.is_some()
+    }
 
+    /// Its guards as the keys of one rule, without the exemptions of its own rules.
+    #[must_use]
+    pub fn guards_for_rule(&self) -> KeyTable {
+        let mut keys = super::outer::guard_keys(self.layer.default());
+        keys.extend(self.visitors().map(|list| ("visitors".to_owned(), json!(list))));
+        keys
+    }
+
+    /// Adds its requirement for client certificates.
+    pub(super) fn add_client_ca(&self, site: &mut KeyTable) -> Result<(), ClosedReason> {
+        self.written.get("client_ca").map_or(Ok(()), |authorities| merge::insert(site, "client_ca", authorities))
+    }
+
+    /// Adds its lowest version of TLS.
+    pub(super) fn add_min_tls(&self, site: &mut KeyTable) {
         // The only other version is the lowest, which could undercut the site's.
         if let Some(version @ TlsVersion::Tls13) = self.layer.site.settings.min_tls {
             site.insert("min_tls".to_owned(), json!(version.number()));
         }
-        Ok(())
     }
 }
 

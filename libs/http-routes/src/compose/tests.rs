@@ -346,9 +346,24 @@ fn one_label_or_set_makes_the_whole_name_private_even_while_it_is_closed() {
         assert!(compose(&recipe(&json!({}), &sets, &[claim])).site.settings.private, "{claim}");
     }
 
-    let entangled = compose(&recipe(&json!({ "passthrough": true }), &sets, &["path=/a private=true", "path=/b"]));
+    let entangled = compose(&recipe(&json!({ "passthrough": true }), &sets, &["private=true", "path=/b"]));
     assert!(entangled.site.settings.private && entangled.origins[0].closure.is_some());
     assert!(Site::parse("a.test", &crate::closed::closed(r#"{"private":true,"later":1}"#)).unwrap().settings.private);
+}
+
+#[test]
+fn guard_of_a_whole_name_closes_the_one_path_that_asks_for_it() {
+    let sets = json!({ "hidden": { "private": true } });
+    for claim in ["path=/a private=true", "path=/a settings=hidden"] {
+        let site = compose(&recipe(&json!({}), &sets, &["", claim]));
+        assert!(!site.site.settings.private);
+        site.assert_outcomes(&[("/", "s0 /"), ("/a", "WholeName")]);
+    }
+}
+
+#[test]
+fn missing_set_of_the_owner_closes_the_paths_of_its_partners() {
+    composed(json!({}), &["settings=gone", "path=/a"]).assert_outcomes(&[("/a", "MissingSet")]);
 }
 
 #[test]

@@ -16,8 +16,9 @@ impl GuardSet {
     /// In Kubernetes, the rule's entry has the rest of its login.
     pub(super) fn of(rule: &Rule, entry: Option<&RuleEntry>) -> Self {
         let mut guards = Self::of_logins(rule, entry);
-        guards.insert("sources", &rule.sources);
-        guards.insert("deny_sources", &rule.deny_sources);
+        for list in rule.client_lists() {
+            guards.insert(list.key, &[list.entries]);
+        }
         guards.insert("rate_limit", &rule.rate_limit);
         if refuses_all(rule) {
             guards.insert("refusal", &[()]);

@@ -1,5 +1,8 @@
 //! Reads the keys of a site into its settings and its rules, and lets each rule inherit from the site.
 
+use std::collections::BTreeSet;
+
+use overlay_wire::Prefix;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -92,8 +95,28 @@ impl InheritedKeys {
         for key in inherited {
             (key.inherit)(&mut rule, &self.values);
         }
+        self.add_lasting_guards(&mut rule);
         rule.check()?;
         Ok(rule)
+    }
+
+    /// Adds the guards that a rule's own value joins instead of replacing. Only `false` switches them off, which leaves the key empty.
+    fn add_lasting_guards(&self, rule: &mut Rule) {
+        if !rule.deny_sources.is_empty() {
+            let own: BTreeSet<Prefix> = rule.deny_sources.iter().map(|range| range.0).collect();
+            rule.deny_sources.extend(self.values.deny_sources.iter().filter(|range| !own.contains(&range.0)).cloned());
+        }
+
+        // The client's value must not arrive in a header that the site sets. The site's own may be a secret, so the rule gets none.
+        if let Some(own) = &mut rule.request_headers
+            && let Some(of_site) = &self.values.request_headers
+        {
+            for name in of_site.set.keys().chain(&of_site.remove) {
+                if !own.set.contains_key(name) && !own.remove.contains(name) {
+                    own.remove.push(name.clone());
+                }
+            }
+        }
     }
 }
 

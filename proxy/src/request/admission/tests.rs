@@ -59,6 +59,32 @@ async fn list_admits_its_visitors_to_its_own_site_and_nobody_to_a_wider_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn list_on_a_path_refuses_only_there_and_costs_its_devices_no_other_path() {
+    let (mut proxy, _backend) = serve(Kind::Site, "[[rule]]\npath = '/admin'\nvisitors = 'device:phone'");
+    add_devices(&mut proxy);
+
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), OK);
+    assert_eq!(proxy.request("GET web/admin", &[]).await.verdict(), (403, "source_denied"));
+    assert_eq!(proxy.request("GET web/ADMIN", &[]).await.verdict(), (400, "bad_path"));
+    for request in ["GET web", "GET web/admin"] {
+        assert_eq!(inside(&proxy, PHONE).request(request, &[]).await.verdict(), OK);
+        assert_eq!(inside(&proxy, LAPTOP).request(request, &[]).await.verdict(), (403, "source_denied"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn private_site_admits_only_the_containers_that_may_call_its_instances() {
+    let (mut proxy, backend) = serve(Kind::Site, "private = true");
+    let ranges = [("10.42.1.0", Some(0)), ("10.42.2.0", Some(1)), ("10.43.0.0", None)];
+    proxy.listed.containers.ranges = ranges.map(|(first, set)| (first.parse().unwrap(), set)).into();
+    proxy.listed.containers.callable = vec![[backend.address].into(), [].into()];
+    proxy.apply();
+
+    assert_eq!(inside(&proxy, "10.42.1.9").request("GET web", &[]).await.verdict(), OK);
+    assert_eq!(inside(&proxy, "10.42.2.9").request("GET web", &[]).await.verdict(), (403, "source_denied"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn forwarded_address_is_no_device_and_private_overrules_the_list() {
     let (mut proxy, _backend) = serve(Kind::Site, "visitors = ['198.51.100.0/24', 'device:phone']");
     proxy.configure(&format!("trusted = '{CLIENT}'"));

@@ -57,8 +57,6 @@ fn choose_site<'a>(
     host: &str,
 ) -> Result<&'a Arc<CompiledSite>, Reason> {
     let found = tables.site_for(host, &context.site_client(network));
-    let found =
-        found.filter(|compiled| !compiled.is_inner || network == ClientNetwork::Overlay || compiled.has_public_rule());
 
     // A browser would use this connection for every reload, also once the name has an address in its tunnel.
     let is_browser = context.caller.tls.is_some() && !context.client.is_behind_trusted_proxy();

@@ -165,7 +165,7 @@ impl Intent {
     /// Whether the daemon refuses it, because a definition that it would have to remove has come after it `read` them.
     fn has_missed_one(&self, read: &Definitions, newest: &Definitions) -> bool {
         let Self::Prune(key) = self else { return false };
-        let changes = ChangeSet { changes: Vec::new(), trial_ms: None, source: ChangeSource::File };
+        let changes = ChangeSet { changes: Vec::new(), trial_ms: None, source: ChangeSource::File, named_keys: None };
         let kept = keys_in_force(read, key.kind).cloned().collect();
 
         let request = PruneRequest { changes, kinds: Some(vec![key.kind]), kept };

@@ -148,6 +148,14 @@ fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> R
 
     let client = lab.host("h2")?.view();
     let address = lab.host("h1")?.underlay_v4().to_string();
+    wait_for("the site with Traefik's login to be closed", LIMIT, || {
+        let response = connect(client, &address, 80).ok()?.ask("GET plain.apps.test/page", &[]).ok()?;
+        (response.verdict() == (403, "closed")).then_some(())
+    })?;
+    let closed = lab.status("h1")?.problems.into_iter().find(|problem| problem.code == "SITE_CLOSED");
+    assert!(closed.is_some_and(|problem| problem.why.contains("auth@file")));
+    lab.ctl_ok("h1", &["site", "allow", "plain.apps.test", "--hosts", "h1", "--set", "sources=0.0.0.0/0"])?;
+
     for (site, service, instances) in [("plain.apps.test", "plain-apps-test", 1), ("one.apps.test", "blog-web", 2)] {
         let get = || connect(client, &address, 80)?.ask(&format!("GET {site}/page"), &[]);
         wait_for(site, LIMIT, || get().ok().filter(|response| response.body == b"the page"))?;
@@ -157,12 +165,10 @@ fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> R
         })?;
     }
 
-    let warning = lab.status("h1")?.fallbacks.into_iter().find(|fallback| fallback.code == "SITE_UNGUARDED");
-    assert!(warning.is_some_and(|warning| warning.why.contains("auth@file")));
-
     docker.run("rm -f once plain unclear");
     compose("down -t 0");
     lab.ctl_ok("h1", &["site", "disallow", "*.apps.test"])?;
+    lab.ctl_ok("h1", &["site", "disallow", "plain.apps.test"])?;
     lab.ctl_ok("h1", &["proxy", "rm", "edge"])?;
     wait_for("the proxy to end", LIMIT, || proxy.pids().is_empty().then_some(()))?;
     lab.ctl_ok("h1", &["endpoint", "rm", "overlay-proxy"])?;

@@ -26,7 +26,7 @@ fn apply(lab: &Certified, name: &str, trial_ms: Option<u64>) -> ChangeReport {
         base: BaseVersion::Any,
         text: Some("{}".to_owned()),
     };
-    let changes = ChangeSet { changes: vec![change], trial_ms, source: ChangeSource::File };
+    let changes = ChangeSet { changes: vec![change], trial_ms, source: ChangeSource::File, named_keys: None };
     let mut client = lab.lab.control("h1").unwrap();
     client.set_timeout(LIMIT).unwrap();
 

@@ -1,11 +1,12 @@
 //! The sites of a plan, each with its rules and their instances.
 
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use overlay_control::api::{EntryPoint, SiteDetail};
-use overlay_definitions::exposure::{NameScope, site_entry_points};
+use overlay_control::api::{EntryPoint, SiteDetail, SiteInfo};
+use overlay_definitions::exposure::{NameScope, add_forwarders, site_entry_points};
+use overlay_routes::values::Range;
 use overlay_routes::{Rule, Site};
 
 use crate::sites::SitesPlan;
@@ -14,25 +15,38 @@ use crate::sites::SitesPlan;
 #[derive(Debug)]
 pub(crate) struct ServedSite {
     pub(crate) detail: SiteDetail,
-    /// Most sites are not touched by a change, so they are parsed only on demand.
-    parsed: OnceCell<Option<Site>>,
+    pub(crate) site: Arc<Site>,
+    /// The proxies in front that its proxies believe about a client's address.
+    pub(crate) forwarders: Vec<Range>,
 }
 
 impl ServedSite {
     pub(crate) fn collect(plan: &SitesPlan) -> BTreeMap<&str, Self> {
-        let names = plan.list.sites.iter().map(|info| info.name.as_str());
-        names.filter_map(|name| Some((name, Self { detail: plan.site(name)?, parsed: OnceCell::new() }))).collect()
+        let served = |info: &SiteInfo| {
+            let forwarders = info.proxies.iter().filter_map(|proxy| plan.forwarders.get(proxy)).flatten();
+            let site = Arc::clone(plan.parsed_site(&info.name)?);
+            Some(Self { detail: plan.site(&info.name)?, site, forwarders: forwarders.cloned().collect() })
+        };
+        plan.list.sites.iter().filter_map(|info| Some((info.name.as_str(), served(info)?))).collect()
     }
 
-    pub(crate) fn site(&self) -> Option<&Site> {
-        self.parsed.get_or_init(|| Site::parse(&self.detail.info.name, &self.detail.text).ok()).as_ref()
+    pub(crate) fn scope(&self) -> NameScope {
+        if self.detail.is_inner { NameScope::Inner } else { NameScope::Outer }
+    }
+
+    /// Whether its proxies believe a sender that they did not believe for another version of it.
+    pub(crate) fn has_new_forwarders(&self, before: &Self) -> bool {
+        self.forwarders.iter().any(|new| !before.forwarders.iter().any(|old| old.0.covers(&new.0)))
     }
 
     /// Each rule with its row.
     pub(crate) fn entry_points(&self) -> Vec<(&Rule, EntryPoint)> {
-        let Some(site) = self.site() else { return Vec::new() };
-        let scope = if self.detail.is_inner { NameScope::Inner } else { NameScope::Outer };
-        let mut entry_points = site_entry_points(&self.detail.info.name, site, scope);
+        let site = &*self.site;
+        let mut entry_points = site_entry_points(&self.detail.info.name, site, self.scope());
+        for (entry_point, rule) in entry_points.iter_mut().zip(&site.rules) {
+            add_forwarders(entry_point, site, rule, &self.forwarders);
+            entry_point.decided_by.extend_from_slice(&self.detail.info.guarded_by);
+        }
 
         let origins = self.detail.origins.iter().map(Some).chain(std::iter::repeat(None));
         for (entry_point, origin) in entry_points.iter_mut().zip(origins) {

@@ -1,11 +1,14 @@
 //! Lists the routing rules of sites with the clients that may use each, and the ports of their proxies.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness, ProxyHost, ProxyInfo, ProxyRunState};
 use overlay_dataplane::DecidedBy;
+use overlay_definitions::exposure::trusts_addresses;
+use overlay_routes::admission::{ClientNetwork, ClientOrigin, SiteClient};
 use overlay_routes::proxy::ProxyDefinition;
+use overlay_routes::values::is_in;
 use overlay_routes::{Rule, guards};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::packet::protocol::TCP;
@@ -16,14 +19,9 @@ use crate::exposure::cluster::{ClusterModel, FlowParty, FlowPartyKind, ServedSit
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::sites::admits_client;
 
-/// The address at which a client calls a proxy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ProxyAddressKind {
-    /// One of its host's, or a public one.
-    Host,
-    /// Its own in the overlay, where private sites and inner names exist too.
-    Overlay,
-}
+/// Addresses that no `deny_sources` is likely to have (RFC 5737 and RFC 3849).
+const UNLISTED_ADDRESSES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(198, 51, 100, 254)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))];
 
 impl ClusterModel<'_> {
     fn proxies_of(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyInfo> {
@@ -79,7 +77,7 @@ impl ClusterModel<'_> {
     }
 
     /// The listener addresses of a proxy's host that are open to a source.
-    fn listener_addresses(&self, from: FlowParty, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<ProxyAddressKind> {
+    fn listener_addresses(&self, from: FlowParty, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<ClientNetwork> {
         let is_open = |to: FlowParty, port| {
             from.has_path_to(to) && self.judge(SampleFlow { from, to, protocol: TCP, port }).is_open
         };
@@ -88,7 +86,7 @@ impl ClusterModel<'_> {
 
         let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.party(*address), port));
         if host.addresses.contains(&from.address) || host.addresses.iter().any(is_own_open) {
-            listener_addresses.push(ProxyAddressKind::Overlay);
+            listener_addresses.push(ClientNetwork::Overlay);
         }
 
         let listener =
@@ -107,32 +105,35 @@ impl ClusterModel<'_> {
             || is_host_open
             || is_public_open()
         {
-            listener_addresses.push(ProxyAddressKind::Host);
+            listener_addresses.push(ClientNetwork::Host);
         }
         listener_addresses
     }
 
     /// Whether a site lets a client through one of its rules, apart from logins.
-    fn admits(&self, site: &ServedSite, rule: &Rule, from: FlowParty, listener_address: ProxyAddressKind) -> bool {
-        let Some(settings) = site.site().map(|site| &site.settings) else { return false };
-        let exists_on_host =
-            !settings.private && (!site.detail.is_inner || !rule.sources.is_empty() || !settings.visitors.is_empty());
-        if listener_address == ProxyAddressKind::Host && !exists_on_host {
-            return false;
-        }
-        if matches!(from.role, FlowPartyKind::Container | FlowPartyKind::Device) {
-            let (instances, proxies) = (site.instances(rule), self.proxy_addresses(site));
-            return rule.admits(from.address)
-                && admits_client(settings, from.address, &instances, &proxies, &self.tables, &self.context.host.view);
+    fn admits(&self, site: &ServedSite, rule: &Rule, from: FlowParty, listener_address: ClientNetwork) -> bool {
+        // A host can also call from its addresses outside the overlay.
+        let host = from.host.filter(|_| from.role == FlowPartyKind::Host && listener_address == ClientNetwork::Host);
+        let outer = host.and_then(|owner| self.hosts[&owner].report).into_iter().flat_map(|report| &report.addresses);
+
+        let mut clients = Vec::new();
+        for peer in outer.copied().chain([from.address]) {
+            let client = SiteClient { network: listener_address, peer, origin: ClientOrigin::Peer };
+            clients.push(client);
+
+            // A proxy in front can name any address, so one of each range is tried.
+            if from.role != FlowPartyKind::Device && is_in(&site.forwarders, peer) {
+                let lists = site.site.settings.client_lists().chain(rule.client_lists());
+                let claimed = lists.flat_map(|list| list.ranges()).map(|range| range.addr()).chain(UNLISTED_ADDRESSES);
+                clients
+                    .extend(claimed.map(|address| SiteClient { origin: ClientOrigin::Forwarded(address), ..client }));
+            }
         }
 
-        // A host can also call from its addresses outside the overlay.
-        let host = from.host.filter(|_| from.role == FlowPartyKind::Host && listener_address == ProxyAddressKind::Host);
-        let outer = host.and_then(|owner| self.hosts[&owner].report).into_iter().flat_map(|report| &report.addresses);
-        outer.chain([&from.address]).any(|address| {
-            let is_visitor = settings.visitors.iter().any(|visitor| visitor.has_address(*address));
-            rule.admits(*address) && (settings.visitors.is_empty() || is_visitor)
-        })
+        let (instances, proxies) = (site.instances(rule), self.proxy_addresses(site));
+        let view = &self.context.host.view;
+        let place = (&*site.site, site.scope(), rule);
+        clients.iter().any(|client| admits_client(place, client, &instances, &proxies, &self.tables, view))
     }
 }
 
@@ -195,12 +196,13 @@ impl ExposureSurvey<'_> {
         // A further host of its proxy is a listener's row. Only the first one opens the site.
         let before = before.filter(|before| !hosts_in(baseline, before).is_empty());
         let has_same_policy = cluster.variant.policy == baseline.variant.policy;
-        if hosts.is_empty() || has_same_policy && before.is_some_and(|before| before.detail.text == site.detail.text) {
+        let has_new_forwarders = before.is_some_and(|before| site.has_new_forwarders(before));
+        let is_unchanged = !has_new_forwarders && before.is_some_and(|before| before.detail.text == site.detail.text);
+        if hosts.is_empty() || has_same_policy && is_unchanged {
             return Vec::new();
         }
 
-        let sites = before.and_then(ServedSite::site).zip(site.site());
-        let loosened = sites.map(|(old, new)| guards::opened_rules(old, new));
+        let loosened = before.map(|before| guards::opened_rules(&before.site, &site.site));
         let entry_points_before: Vec<EntryPoint> =
             before.iter().flat_map(|it| it.entry_points()).map(|(_, entry_point)| entry_point).collect();
 
@@ -212,7 +214,8 @@ impl ExposureSurvey<'_> {
             // `sources` and `visitors` open an inner name to the outside, where they would narrow any other.
             let has_same_clients =
                 entry_points_before.iter().any(|old| (&old.name, &old.who) == (&entry_point.name, &entry_point.who));
-            let has_other_clients = site.detail.is_inner && !has_same_clients;
+            let has_other_clients =
+                site.detail.is_inner && !has_same_clients || has_new_forwarders && trusts_addresses(&site.site, rule);
             let is_open = if has_other_clients || loosened.as_ref().is_none_or(|rules| rules.contains(&at)) {
                 cluster.judge_rule(site, &instances).is_open
             } else {
@@ -274,7 +277,7 @@ impl ExposureSurvey<'_> {
     pub(crate) fn sites_from(&self, from: FlowParty, detail: SurveyDetail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let listener_addresses_in = |model: &ClusterModel<'_>| {
-            let mut by_proxy: BTreeMap<String, Vec<ProxyAddressKind>> = BTreeMap::new();
+            let mut by_proxy: BTreeMap<String, Vec<ClientNetwork>> = BTreeMap::new();
             for proxy in &model.variant.plan.list.proxies {
                 let running = proxy.hosts.iter().filter(|host| host.state == ProxyRunState::Running);
                 by_proxy.insert(
@@ -287,7 +290,7 @@ impl ExposureSurvey<'_> {
         let listener_addresses = listener_addresses_in(cluster);
         let listener_addresses_before = self.baseline.map(listener_addresses_in).unwrap_or_default();
         let can_use = |model: &ClusterModel<'_>,
-                       listener_addresses: &BTreeMap<String, Vec<ProxyAddressKind>>,
+                       listener_addresses: &BTreeMap<String, Vec<ClientNetwork>>,
                        site: &ServedSite,
                        rule| {
             let mut open = site.detail.info.proxies.iter().filter_map(|proxy| listener_addresses.get(proxy)).flatten();
@@ -303,7 +306,7 @@ impl ExposureSurvey<'_> {
                     entry_point.openness != Openness::Nobody && can_use(cluster, &listener_addresses, site, rule)
                 });
                 entry_points.extend(usable.map(|(_, entry_point)| entry_point));
-            } else if info.is_private || !info.visitors.is_empty() || site.detail.is_inner {
+            } else if info.is_private || site.site.visitors().next().is_some() || site.detail.is_inner {
                 // A change of the site itself has its own row.
                 let before = self.baseline.map(|model| (model, model.sites().get(name)));
                 let is_new = |rule| match before {
@@ -312,8 +315,7 @@ impl ExposureSurvey<'_> {
                         old.detail.text == site.detail.text && !can_use(model, &listener_addresses_before, site, rule)
                     }),
                 };
-                let mut rules =
-                    site.site().into_iter().flat_map(|site| &site.rules).filter(|rule| !rule.to.0.is_empty());
+                let mut rules = site.site.rules.iter().filter(|rule| !rule.to.0.is_empty());
                 if rules.any(|rule| can_use(cluster, &listener_addresses, site, rule) && is_new(rule)) {
                     let (leads_to, decided_by) = (vec![format!("site {name}")], vec!["the site's keys".to_owned()]);
                     entry_points.push(EntryPoint { leads_to, decided_by, ..EntryPoint::default() });

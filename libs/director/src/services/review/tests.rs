@@ -62,7 +62,14 @@ impl Cluster {
     }
 
     fn review(&self, changes: Texts, source: ChangeSource) -> ProposalReview {
-        let proposal = Proposal { current: self.store.clone(), changes, trial_ms: None, source, now_ms: self.now_ms };
+        let proposal = Proposal {
+            current: self.store.clone(),
+            changes,
+            trial_ms: None,
+            source,
+            named_keys: None,
+            now_ms: self.now_ms,
+        };
         review_services(&proposal, &self.config, &self.catalogue())
     }
 

@@ -1,4 +1,4 @@
-//! Private sites, the settings of a whole proxy, and sites that are more open than their delegation.
+//! Private sites, and the settings of a whole proxy.
 
 use overlay_routes::Site;
 
@@ -54,35 +54,13 @@ fn settings_of_a_proxy_hold_for_labels_and_urls_unless_a_site_declines() {
 }
 
 #[test]
-fn site_that_lacks_a_guard_of_its_delegation_is_named_in_either_order() {
-    let mut steps = [
-        (SitesEntryKind::Site, "nas.test", NAS),
-        (SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all","settings":"lan"}"#),
-    ];
-    for _ in 0..2 {
-        let mut cluster = Cluster::new();
-        cluster.write(SitesEntryKind::Settings, "lan", LAN, None).unwrap();
-
-        let notes = steps.map(|(subject, name, text)| cluster.notes(subject, name, text));
-        assert!(notes[1].contains("nas.test lacks guards of the delegation *.test: `sources`"), "{notes:?}");
-        assert_eq!(cluster.plan().warnings[0].code, "SITE_LACKS_GUARD");
-
-        for keys in [r#""settings":"lan""#, r#""private":true"#, r#""inherit":false"#] {
-            cluster.write(SitesEntryKind::Site, "nas.test", &format!(r#"{{"to":"web",{keys}}}"#), None).unwrap();
-            assert_eq!(cluster.plan().warnings, [], "{keys}");
-        }
-        steps.reverse();
-    }
-}
-
-#[test]
 fn private_names_get_into_the_dns_and_hide_no_public_site() {
     let mut cluster = Cluster::new();
     cluster.instances = vec![("h1", "web", Some("a.test")), ("h2", "web", Some("host=a.test private=true"))];
     cluster.write(SitesEntryKind::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
     cluster.write(SitesEntryKind::Site, "*.lab.test", r#"{"to":"web","private":true}"#, None).unwrap();
     for name in ["www.lab.test", "www.test"] {
-        cluster.write(SitesEntryKind::Site, name, NAS, None).unwrap();
+        cluster.write(SitesEntryKind::Site, name, r#"{"to":"web","inherit":false}"#, None).unwrap();
     }
 
     assert!(cluster.compiled("a.test").settings.private);
@@ -154,9 +132,4 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
     };
     let on_trial = cluster.review(change_set(vec![change], Some(5000))).notes.concat();
     assert!(on_trial.contains("unless you confirm it, a.test loses this protection again: `private`"), "{on_trial}");
-
-    let plan = cluster.plan();
-    let opened = |rule: &str| plan.opened_private_sites(&[rule.parse().unwrap()]).map(|problem| problem.what);
-    assert!(opened("allow tcp/443 from net:shop to proxy=edge").unwrap().ends_with("a.payroll.example.com"));
-    assert_eq!(opened("allow tcp/7443 from proxy=edge to proxy=edge"), None);
 }

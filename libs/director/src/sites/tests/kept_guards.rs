@@ -1,9 +1,8 @@
 //! Guards fail closed: only the service that set one, or an administrator, removes it.
 
-use overlay_routes::Site;
-use overlay_routes::names::HostNameMap;
 use proptest::prelude::*;
 
+use super::requests::Answer;
 use super::*;
 use crate::sites::kept_guards::KeptGuards;
 
@@ -23,18 +22,9 @@ fn delegated(text: &str) -> Cluster {
     cluster
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    /// A guard keeps the request from the name's own servers.
-    Refused,
-    /// Nothing is there to serve it.
-    Unserved,
-    Passes,
-}
-
 impl Cluster {
     /// Runs these instances until every grace period is over.
-    fn run(&mut self, instances: &[Claimant]) {
+    pub(super) fn run(&mut self, instances: &[Claimant]) {
         self.instances = instances.to_vec();
         for _ in 0..3 {
             self.now_ms += 20_000;
@@ -43,23 +33,12 @@ impl Cluster {
     }
 
     /// The outcome of a stranger's request for a.apps.test, without a password.
-    fn outcome(&mut self, path: &str) -> Outcome {
-        let mut sites = HostNameMap::default();
-        for site in self.plan().tables.sites.unwrap() {
-            sites.insert(&site.name, Site::parse(&site.name, &site.text).unwrap());
-        }
-        let Some(site) = sites.find("a.apps.test") else { return Outcome::Unserved };
-        let (head, ()) = http::Request::builder().uri(path).body(()).unwrap().into_parts();
-        match site.find(&head).map(|at| &site.rules[at]) {
-            _ if site.settings.is_hidden() => Outcome::Refused,
-            Ok(rule) if rule.authenticates() || !rule.admits(STRANGER.into()) => Outcome::Refused,
-            Ok(_) => Outcome::Passes,
-            Err(_) => Outcome::Unserved,
-        }
+    fn outcome(&mut self, path: &str) -> Answer {
+        self.answer("a.apps.test", path, STRANGER)
     }
 
     fn forget(&mut self, name: &str) -> String {
-        let review = self.planner.forget_guards(name, &self.store);
+        let review = self.planner.forget_guards(name, &self.store).unwrap();
         let notes = review.notes.concat();
         commit(&mut self.store, review, self.now_ms).unwrap();
         notes
@@ -72,21 +51,21 @@ fn privacy_outlasts_its_container_until_that_drops_it_or_it_is_forgotten() {
     cluster.run(&[WIKI, API]);
     assert_eq!(cluster.plan().warnings, []);
     cluster.run(&[API]);
-    assert_eq!(cluster.outcome("/api"), Outcome::Refused);
+    assert_eq!(cluster.outcome("/api"), Answer::Refused);
     assert_eq!(cluster.plan().warnings[0].what, "a.apps.test keeps `private` of wiki on h1");
 
     cluster.run(&[API, ("h1", "wiki", Some("host=a.apps.test share=api"))]);
-    assert_eq!((cluster.outcome("/api"), cluster.plan().warnings), (Outcome::Passes, Vec::new()));
+    assert_eq!((cluster.outcome("/api"), cluster.plan().warnings), (Answer::Passes, Vec::new()));
 
     cluster.run(&[WIKI, API]);
     assert_eq!(cluster.forget("a.apps.test"), "", "its container runs");
     cluster.run(&[API]);
     assert!(cluster.forget("*.test").contains("removes protection from a.apps.test: `private` of wiki on h1"));
-    assert_eq!(cluster.outcome("/api"), Outcome::Passes);
+    assert_eq!(cluster.outcome("/api"), Answer::Passes);
 
     cluster.run(&[WIKI, API]);
     cluster.run(&[API]);
-    assert_eq!(cluster.outcome("/api"), Outcome::Refused, "the earlier `site forget` is spent");
+    assert_eq!(cluster.outcome("/api"), Answer::Refused, "the earlier `site forget` is spent");
 }
 
 #[test]
@@ -94,9 +73,9 @@ fn defined_site_gets_the_privacy_of_its_own_container_and_of_no_stranger() {
     let mut cluster = delegated(r#"{"hosts":"all"}"#);
     cluster.write(SitesEntryKind::Site, "a.apps.test", r#"{"to":"wiki"}"#, None).unwrap();
     cluster.run(&[("h1", "other", WIKI.2), ("h3", "wiki", WIKI.2)]);
-    assert_eq!(cluster.outcome("/"), Outcome::Passes);
+    assert_eq!(cluster.outcome("/"), Answer::Passes);
     cluster.run(&[WIKI]);
-    assert_eq!(cluster.outcome("/"), Outcome::Refused);
+    assert_eq!(cluster.outcome("/"), Answer::Refused);
 }
 
 #[test]
@@ -115,6 +94,55 @@ fn new_host_takes_the_guards_of_one_that_saw_them() {
     let mut late = KeptGuards::default();
     late.merge(presences.guards_of(OTHER).unwrap(), &witness.store);
     assert!(late.is_empty());
+}
+
+#[test]
+fn list_on_a_path_guards_only_that_path_and_stays_on_it() {
+    let root = ("h1", "vault", Some("host=a.apps.test share=admin,inner"));
+    let admin = ("h1", "admin", Some("host=a.apps.test path=/admin share=vault visitors=192.168.0.0/16"));
+    let inner = ("h2", "inner", Some("host=a.apps.test path=/admin/x share=vault"));
+    let mut cluster = delegated(r#"{"hosts":"all"}"#);
+    let assert_guarded = |cluster: &mut Cluster| {
+        let answers = ["/", "/admin", "/admin/x", "/ADMIN"].map(|path| cluster.outcome(path));
+        assert_eq!(answers, [Answer::Passes, Answer::Refused, Answer::Refused, Answer::Unserved]);
+        assert_eq!(cluster.answer("a.apps.test", "/admin", [192, 168, 1, 1]), Answer::Passes);
+    };
+
+    cluster.run(&[root, admin, inner]);
+    assert_guarded(&mut cluster);
+    cluster.run(&[root, inner]);
+    assert_guarded(&mut cluster);
+    cluster.write(SitesEntryKind::Site, "a.apps.test", r#"{"to":"vault"}"#, None).unwrap();
+    assert_guarded(&mut cluster);
+}
+
+#[test]
+fn label_that_hid_a_whole_name_in_the_last_release_does_so_until_it_is_forgotten() {
+    let root = ("h1", "vault", Some("host=a.apps.test share=admin"));
+    for claim in [
+        "host=a.apps.test path=/admin share=vault visitors=devices",
+        "host=a.apps.test path=/admin share=vault private=true",
+        "host=a.apps.test path=/admin share=vault settings=mine",
+    ] {
+        let mut cluster = delegated(r#"{"hosts":"all"}"#);
+        cluster.write(SitesEntryKind::Settings, "mine", r#"{"visitors":"devices"}"#, None).unwrap();
+        cluster.run(&[root, ("h1", "admin", Some(claim))]);
+
+        let old_file = cluster.save().to_string().replace(r#""is_path_only":true,"#, "");
+        cluster.planner = SitePlanner::load(serde_json::from_str(&old_file).unwrap());
+        assert_eq!(cluster.outcome("/"), Answer::Refused, "{claim}");
+        assert!(cluster.plan().warnings[0].what.ends_with("of admin/admin on h1 for the whole name"), "{claim}");
+
+        cluster.forget("a.apps.test");
+        assert_eq!([cluster.outcome("/"), cluster.outcome("/admin")], [Answer::Passes, Answer::Refused], "{claim}");
+    }
+}
+
+#[test]
+fn mistyped_name_cannot_be_forgotten() {
+    let mut cluster = delegated(r#"{"hosts":"all"}"#);
+    cluster.run(&[WIKI]);
+    assert_eq!(cluster.planner.forget_guards("a.aps.test", &cluster.store).unwrap_err().code, "NOT_FOUND");
 }
 
 /// The labels that the name's owner may have. No container changes its own.
@@ -160,12 +188,11 @@ proptest! {
             ("h3", "successor", Some("a.apps.test")),
         ];
         let mut cluster = delegated(if has_login { r#"{"hosts":"all","settings":"login"}"# } else { r#"{"hosts":"all"}"# });
-        // With a guarded delegation, it is the definition of a site that opens the name, and the command says so.
         if has_login {
             cluster.write(SitesEntryKind::Site, "*", r#"{"to":"wiki"}"#, None).unwrap();
         }
         cluster.run(&all[..3]);
-        let refused = Vec::from_iter(PATHS.into_iter().filter(|path| cluster.outcome(path) == Outcome::Refused));
+        let refused = Vec::from_iter(PATHS.into_iter().filter(|path| cluster.outcome(path) == Answer::Refused));
         prop_assert!(refused.contains(&"/admin"));
 
         for step in steps {
@@ -175,11 +202,10 @@ proptest! {
                 Step::Wait(time_ms) => cluster.now_ms += time_ms,
                 Step::LoseHost => cluster.instances.retain(|(host, ..)| *host != "h1"),
                 Step::Restart => cluster.restart(),
-                Step::Define(_) if has_login => {}
                 Step::Define(name) => cluster.write(SitesEntryKind::Site, name, r#"{"to":"wiki","compress":true}"#, None).unwrap(),
             }
             for path in &refused {
-                prop_assert_ne!(cluster.outcome(path), Outcome::Passes, "{} after {:?}", path, step);
+                prop_assert_ne!(cluster.outcome(path), Answer::Passes, "{} after {:?}", path, step);
             }
             cluster.is_listening = false;
         }

@@ -2,6 +2,7 @@
 
 use overlay_wire::service::claim::FOREIGN_GUARDS_META;
 
+use super::requests::Answer;
 use super::*;
 
 type Claimant = (&'static str, &'static str, Option<&'static str>);
@@ -135,8 +136,8 @@ fn defined_site_names_a_set_and_commands_warn_when_it_is_lost() {
 }
 
 #[test]
-fn guard_of_another_proxy_draws_a_warning_until_the_whole_site_has_one() {
-    for (keys, warns) in [
+fn guard_of_another_proxy_closes_a_site_until_all_of_it_has_one() {
+    for (keys, is_closed) in [
         (r#""rate_limit":{"rate":"1/s"}"#, true),
         (r#""deny_sources":"192.0.2.1""#, true),
         (r#""rule":[{"path":"/admin","sources":"10.0.0.0/8"}]"#, true),
@@ -145,7 +146,11 @@ fn guard_of_another_proxy_draws_a_warning_until_the_whole_site_has_one() {
         let mut cluster = delegated(&format!(r#"{{"hosts":"all",{keys}}}"#));
         cluster.meta.insert(FOREIGN_GUARDS_META.to_owned(), "auth@file".to_owned());
         cluster.with(&[WEB]);
-        assert_eq!(cluster.codes() == ["SITE_UNGUARDED"], warns, "{keys}");
+        assert_eq!(cluster.codes() == ["SITE_CLOSED"], is_closed, "{keys}");
+        assert_eq!(cluster.answer("a.test", "/", [10, 0, 0, 1]) == Answer::Refused, is_closed, "{keys}");
+
+        cluster.write(SitesEntryKind::Site, "b.example", &format!(r#"{{"to":"web",{keys}}}"#), None).unwrap();
+        assert_eq!(cluster.answer("b.example", "/", [10, 0, 0, 1]) == Answer::Refused, is_closed, "{keys}");
     }
 }
 

@@ -68,7 +68,7 @@ fn serve_from_labels(home: &Home, oauth2_proxy: &Path) -> Result<()> {
     }
 
     let names: Vec<String> = (0..200).map(|number| format!("n{number}.home.example.test")).collect();
-    let mut options = "--network home_default -l traefik.http.routers.many.middlewares=auth@file".to_owned();
+    let mut options = "--network home_default".to_owned();
     for (names, number) in names.chunks(NAMES_PER_LABEL).zip(1..) {
         let label = format!("-l overlay.service.{number}");
         options += &format!(" {label}.name=many{number} {label}.port=80 {label}.host={}", names.join(","));
@@ -77,7 +77,6 @@ fn serve_from_labels(home: &Home, oauth2_proxy: &Path) -> Result<()> {
     for name in &names {
         home.await_curl(&["--cacert", &authority.root, &format!("https://{name}/page")], "the page")?;
     }
-    await_report(home, "h2", "SITE_UNGUARDED")?;
     dockers[1].run("rm -f many");
 
     proxy.replace_or_end(libc::SIGKILL)?;

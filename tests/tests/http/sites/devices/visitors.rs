@@ -79,6 +79,62 @@ fn list_is_all_that_a_visitor_needs_and_opens_nothing_else() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn guards_add_up_and_requests_agree_with_trace_and_exposure() -> Result<()> {
+    if !Laptop::can_use("sites") {
+        return Ok(());
+    }
+    let scene = Scene::start("sga")?;
+    let lab = scene.lab();
+    scene.ctl("h1", "proxy add edge --hosts h2")?;
+    lab.start_proxy("h2", &[])?;
+    let laptop = scene.add_laptop()?;
+    let (lan, lan_address) = (lab.view("h3")?, lab.host("h3")?.underlay_v4().to_string());
+    let outside = lab.host("h2")?.underlay_v4().to_string();
+    let agree = |view: &View, address: &str, traced: &str, request: &str, verdict| {
+        await_at(view, address, request, verdict)?;
+        let words = if verdict == SERVED { "\npasses" } else { "\ndenied" };
+        scene.await_output("h2", &format!("trace {traced} http://{request}"), &[words])
+    };
+
+    scene.ctl("h1", "site allow *.home.test --hosts h2 --set visitors=devices,198.51.100.0/24")?;
+    assert!(scene.ctl("h1", &format!("site add nas.home.test --to books {PLAIN}"))?.contains("has the guards of"));
+    scene.ctl("h1", &format!("site add open.home.test --to books {PLAIN} --set inherit=false"))?;
+    scene.ctl(
+        "h1",
+        &format!(r#"site add vault.test --to books {PLAIN} --set rule=[{{path="/admin",visitors="devices"}}]"#),
+    )?;
+    await_success("the name in the tunnel", || laptop.resolve("vault.test").map(drop))?;
+    let proxy = laptop.resolve("vault.test")?.to_string();
+    for (request, from_lan) in [("nas.home.test/", NO_SITE), ("vault.test/", SERVED), ("vault.test/admin", DENIED)] {
+        agree(&lan, &outside, &lan_address, request, from_lan)?;
+        agree(&laptop.view, &proxy, "device:laptop", request, SERVED)?;
+    }
+    agree(&lan, &outside, &lan_address, "open.home.test/", SERVED)?;
+
+    for command in ["site disallow *.home.test", "site add vault.test --to shop"] {
+        let refusal = format!("{:#}", scene.ctl("h1", command).unwrap_err());
+        assert!(refusal.contains("--unset visitors"), "{refusal}");
+    }
+
+    // A proxy in front passes every list of addresses.
+    let trust = "proxy set edge --set trusted=203.0.113.0/24";
+    assert!(!scene.ctl("h1", "exposure --from 203.0.113.9")?.contains("nas.home.test"));
+    assert!(scene.ctl("h1", &format!("--refuse-opening {trust}")).is_err());
+    scene.ctl("h1", trust)?;
+    scene.await_output("h1", "exposure --from 203.0.113.9", &["nas.home.test"])?;
+
+    // A rule to the proxy does not open a private site, whose server is in another network.
+    let [shop, _] = &scene.containers[..] else { unreachable!("the scene has two") };
+    scene.ctl("h1", &format!("site add private.test --to books {PLAIN} --set private=true"))?;
+    let to_proxy = "allow tcp from net:shop to proxy=edge";
+    scene.apply(to_proxy)?;
+    agree(shop, &proxy, "shop-1", "private.test/", DENIED)?;
+    scene.apply(&format!("{to_proxy}\nallow tcp from net:shop to service:books"))?;
+    agree(shop, &proxy, "shop-1", "private.test/", SERVED)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn guard_of_a_stopped_container_and_the_local_authority_move_with_the_proxy() -> Result<()> {
     if !Laptop::can_use("sites") {
         return Ok(());
@@ -115,6 +171,7 @@ fn guard_of_a_stopped_container_and_the_local_authority_move_with_the_proxy() ->
     let outside = lab.host("h3")?.underlay_v4().to_string();
     scene.await_output("h3", "status", &["a.test keeps `private`"])?;
     await_at(&stranger, &outside, "a.test", NO_SITE)?;
+    scene.await_output("h3", "export", &["[settings.kept-a-", "private = true"])?;
     scene.await_output("h1", "site forget a.test", &["removes protection from a.test: `private` of wiki on h2"])?;
     await_at(&stranger, &outside, "a.test", SERVED)
 }
