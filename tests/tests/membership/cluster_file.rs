@@ -71,7 +71,7 @@ fn export_of_every_kind_rebuilds_an_empty_cluster() {
         "egress add mail --label role=mail --address 192.0.2.90 --hosts h2,h1",
         "route grant 192.168.7.0/24 h2",
         "proxy add edge --hosts h1",
-        "site add shop.test --to web --set request_headers.set.x-text=a\u{200f}\u{202e}b",
+        "site add shop.test --to web --set response_headers.set.x-text=a\u{200f}\u{202e}b",
         "site allow *.apps.test --hosts h2",
         "service add api --port 80 --http --set timeout=3s",
         "mesh set --set access_log=true",

@@ -175,6 +175,10 @@ impl SecretSlot {
 
     fn is_secret(&self, value: &str) -> bool {
         let Some(field) = &self.field else { return has_credentials(value) };
+        // Only the server sees these, and it may take any name and any value as its password.
+        if self.path.starts_with("request_headers.") {
+            return !value.is_empty();
+        }
         if matches!(value, "" | "true" | "false" | ".*" | ".+") {
             return false;
         }

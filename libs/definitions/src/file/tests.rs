@@ -291,17 +291,21 @@ fn secrets_stay_out_of_the_export_and_in_force() {
         [site.a]
         to = "a"
         forward_auth = { to = "a", path = "/check?token=hunter2" }
-        request_headers.set = { Authorization = "hunter2", x-a = "Bearer hunter2", x-tier = "public" }
-        request_headers.add = { x-b = "db://ann:hunter2@db/", x-c = "hunter2hunter2hunter2" }
-        response_headers.add.set-cookie = "id=hunter2"
-        rule = [{ header.x-api-key.regex = "hunter2|other" }, { query.password = "hunter2" }]
+        request_headers.set = { Authorization = "hunter2", x-api-code = "hunter2", x-blank = "" }
+        request_headers.add = { x-b = "hunter2" }
+        response_headers.add = { set-cookie = "id=hunter2", x-tier = "public" }
+        rule = [
+            { header.x-api-key.regex = "hunter2|other" },
+            { query.password = "hunter2", request_headers.set.x-c = "hunter2" },
+            { header = { x-a = "Bearer hunter2", x-b = "db://ann:hunter2@db/", x-c = "hunter2hunter2hunter2" } },
+        ]
         "#,
     ));
 
     let text = export(&active).text;
     assert!(!text.contains("hunter2") && text.contains("public"), "{text}");
     assert_eq!(valid(read_with(&text, &active, &[])), active);
-    assert_eq!(read(&text).mistakes.len(), 9);
+    assert_eq!(read(&text).mistakes.len(), 12);
 }
 
 #[test]
@@ -323,7 +327,7 @@ fn removing_one_of_several_alike_rules_keeps_the_secrets_of_the_others() {
 #[test]
 fn variable_gives_a_secret_only_where_it_stays_hidden() {
     let apply = |header: &str, variable: &str, value: &str| {
-        let text = format!("[site.a]\nto = 'a'\nrequest_headers.set.{header}.secret = '{variable}'");
+        let text = format!("[site.a]\nto = 'a'\nresponse_headers.set.{header}.secret = '{variable}'");
         read_with(&text, &DefinitionSet::new(), &[(variable, value)])
     };
 
