@@ -8,11 +8,11 @@ use std::path::Path;
 use overlay_control::api::{
     ApiError, DomainTest, Done, PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, call,
 };
-use overlay_control::check_rules;
 use overlay_control::codes::{Code, exit};
+use overlay_control::{check_default_line, check_rules};
 use overlay_dataplane::{CompiledPolicy, PolicyWarning};
 use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
+use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
 use super::{Context, cluster_policy, flow, names, recording, shadow};
 use crate::args::{NameOr, PolicyCommand};
@@ -112,6 +112,10 @@ fn warnings_without_names(policy: &PolicySet) -> Vec<String> {
 /// Replaces this host's own policy.
 fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> CliResult {
     let file = file.map(read).transpose()?;
+    if let Some(file) = file.as_ref().filter(|file| !file.has_default) {
+        check_default_line(file, own_default(context)?)?;
+    }
+
     let policy = file.map(|file| file.policy);
     let done = match &policy {
         Some(policy) => format!("policy applied, rules: {}", policy.rules.len()),
@@ -129,6 +133,15 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> CliResult {
     // For example, warnings about rules that can never match.
     notes.iter().try_for_each(|note| context.output.note(&format!("  {note}")))?;
     Ok(exit::OK)
+}
+
+/// Returns the default of this host's own policy, even while the cluster's is active.
+fn own_default(context: &mut Context<'_>) -> Result<DefaultPolicy, CliError> {
+    let active = context.call(call::PolicyShow)?;
+    match active.cluster {
+        None => Ok(active.policy.default),
+        Some(_) => Ok(context.call(call::cluster_policy::Texts)?.local.default),
+    }
 }
 
 fn show(output: &mut Output, view: &PolicyView) -> Result<(), CliError> {

@@ -210,6 +210,21 @@ fn quiet_changes_print_nothing() {
 }
 
 #[test]
+fn local_policy_without_a_default_line_does_not_replace_default_deny() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("rules");
+    std::fs::write(&file, "allow tcp/443 from any to any\n").expect("written");
+    let daemon = Daemon::current(|request| -> Answer {
+        assert!(!request.is_change(), "{request:?}");
+        answers::answer(request)
+    });
+
+    let output = daemon.ctl(&["policy", "apply", file.to_str().expect("text"), "--local"]);
+    assert_eq!(code(&output), 2);
+    assert!(stderr(&output).contains("add the line `default deny`"), "{}", stderr(&output));
+}
+
+#[test]
 fn policy_apply_sends_the_rules_of_the_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("rules");

@@ -21,5 +21,5 @@ pub use api::{ApiError, Event, Request, Response};
 pub use client::{Call, ControlClient, ControlError};
 pub use codes::Code;
 pub use problem_codes::{INSTALL_TABLES, ProblemCode, first_names};
-pub use rule_faults::check_rules;
+pub use rule_faults::{check_default_line, check_rules};
 pub use time::Timestamp;

@@ -599,3 +599,39 @@ fn deny_that_a_healed_partition_overwrites_is_named() {
     let history = &status(&lab, "h1")["history"];
     assert!(history[1]["made"].as_str().unwrap().contains("overwritten"), "{history}");
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn stricter_default_ends_only_where_somebody_names_it() {
+    const RULE: &str = "allow tcp/7100 from any to any\n";
+    let Some(lab) = cluster("defaults", 2) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    let printed = |output: Output| String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let refusal = |output: Output| {
+        assert!(!is_published(&output), "{output:?}");
+        printed(output)
+    };
+    let run = |words: &[&str], text: &str| {
+        std::fs::write(lab.lab.host("h1").unwrap().path("/run/overlay/file"), text).unwrap();
+        lab.lab.ctl("h1", &[words, &["/run/overlay/file"]].concat()).unwrap()
+    };
+    // `diff` reviews a file like `apply`, and changes nothing if h2's record is still on its way.
+    let cluster_file = format!("[policy]\nrules = \'\'\'\n{RULE}\'\'\'\n");
+    let await_objection = |is_expected: bool| {
+        let objects = || printed(run(&["diff"], &cluster_file)).contains("would open h2");
+        wait_for("h2's default on h1", MAX_WAIT, || (objects() == is_expected).then_some(())).unwrap();
+    };
+
+    assert!(apply(&lab, "h2", "default deny", &["--local"]).status.success());
+    assert!(refusal(apply(&lab, "h2", RULE, &["--local"])).contains("add the line `default deny`"));
+    await_objection(true);
+    assert!(refusal(apply(&lab, "h1", "default members", &[])).contains("h2 (`default deny`)"));
+    lab.lab.ctl_ok("h2", &["policy", "apply", "--local", "--reset"]).unwrap();
+    await_objection(false);
+
+    applied(&lab, "h1", "default deny", &[]);
+    for output in [apply(&lab, "h1", RULE, &[]), run(&["policy", "shadow"], RULE), run(&["apply"], &cluster_file)] {
+        assert!(refusal(output).contains("`default members` would replace `default deny`"));
+    }
+    applied(&lab, "h1", &format!("{RULE}default members"), &[]);
+}

@@ -34,6 +34,14 @@ pub const FEATURE_USES_RELAYS: u64 = 16_384;
 pub const FEATURE_RELAYS: u64 = 32_768;
 /// Feature bit: the host asks for AES-256-GCM, and its processor has the instructions.
 pub const FEATURE_AES: u64 = 131_072;
+/// Feature bit: the host has a [loopback relay](crate::loopback_relay), and its proxy uses those of others.
+pub const FEATURE_LOOPBACK_RELAY: u64 = 1 << 25;
+/// Feature bit: the next two bits describe the host's own policy. 0.6.0 sets none of the three.
+pub const FEATURE_TELLS_DEFAULT: u64 = 1 << 26;
+/// Feature bit: somebody has given the host's own policy `default members`.
+pub const FEATURE_OWN_DEFAULT_MEMBERS: u64 = 1 << 27;
+/// Feature bit: the host's own policy has `default deny`.
+pub const FEATURE_OWN_DEFAULT_DENY: u64 = 1 << 28;
 /// The 19 feature bits that every host sets and only 0.6.0 reads. It would treat a member that lacks one as outdated.
 pub const CONSTANT_FEATURES: u64 = 0x01fd_3df3;
 

@@ -24,6 +24,12 @@ impl DefaultPolicy {
     /// Every default, widest first.
     pub const ALL: [Self; 3] = [Self::Open, Self::Members, Self::Deny];
 
+    /// Whether it passes less than another.
+    #[must_use]
+    pub fn is_stricter_than(self, other: Self) -> bool {
+        matches!((self, other), (Self::Deny, Self::Members | Self::Open) | (Self::Members, Self::Open))
+    }
+
     /// The word used in configuration and output.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -1,5 +1,6 @@
 //! The policy of the whole cluster: changes are written to the store; status is put together from what the director published.
 
+mod own_defaults;
 mod shadow;
 
 use std::fmt::Write as _;
@@ -12,7 +13,7 @@ use overlay_control::api::{
     BaseVersion, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState,
     PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts, Problem, PublishedRevision, Response,
 };
-use overlay_control::{ApiError, Code, first_names};
+use overlay_control::{ApiError, Code, check_default_line, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview, TrialVerdict};
 use overlay_director::{
     ClockReading, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
@@ -26,6 +27,7 @@ use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, written_text};
 
+use self::own_defaults::OwnDefaults;
 use crate::membership::MembershipState;
 use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
@@ -76,14 +78,6 @@ fn parse(text: &str, settings: &DaemonSettings) -> Result<PolicyFile, ApiError> 
     overlay_control::check_rules(&file.policy.rules)?;
     check_service_addresses(&file.policy.rules, &settings.config.load())?;
     Ok(file)
-}
-
-/// The warning for a file without a `default` line, if the previous default was stricter.
-fn looser_default_warning(before: DefaultPolicy) -> Option<String> {
-    let is_wider = before == DefaultPolicy::Deny;
-    is_wider.then(|| {
-        "the file has no `default` line, so `default members` counts, and no longer `default deny`: is its end missing?".to_owned()
-    })
 }
 
 #[derive(Debug)]
@@ -164,7 +158,13 @@ impl ClusterPolicyRequests {
 
         let transaction = self.writer.begin().await?;
         let edits = vec![edit_from(&transaction.current)?];
-        let review = ProposalReview { edits, faults: Vec::new(), notes: self.rollback_notes(revision) };
+        let past = self.past_policy(revision);
+        let mut notes = self.rollback_notes(past.as_ref());
+        if let Some(past) = &past {
+            notes.extend(self.check_own_defaults(&transaction.current, past.default)?);
+        }
+
+        let review = ProposalReview { edits, faults: Vec::new(), notes };
         self.written(self.writer.carry_out(transaction, &[self], review).await?)
     }
 
@@ -192,24 +192,56 @@ impl ClusterPolicyRequests {
         };
 
         let mut notes = self.policy_requests.warnings_after(&file.policy, &proposal.changes);
-        notes.extend(
-            looser_default_warning(before.default)
-                .filter(|_| !file.has_default && proposal.source == ChangeSource::Command),
-        );
         notes.extend(lost_protection(&before, &file.policy));
         notes
     }
 
-    fn rollback_notes(&self, revision: u64) -> Vec<String> {
+    /// Checks that a new policy loosens no default that its author has not named. Returns a note on those that are unknown.
+    fn check_defaults(&self, current: &Definitions, file: &PolicyFile) -> Result<Option<String>, ApiError> {
+        check_default_line(file, self.active_default(current))?;
+        self.check_own_defaults(current, file.policy.default)
+    }
+
+    /// Checks a policy's default against those of the other hosts' own policies, if it would end these.
+    fn check_own_defaults(&self, current: &Definitions, default: DefaultPolicy) -> Result<Option<String>, ApiError> {
+        if self.stored_rules(current).is_some() {
+            return Ok(None);
+        }
+
+        let view = self.gossip_view.view.load();
+        let members = view
+            .members
+            .iter()
+            .map(|member| (member.name.as_str(), member.host_record.as_ref().map_or(0, |record| record.features)));
+        OwnDefaults::from_features(members).check(default)
+    }
+
+    fn active_default(&self, current: &Definitions) -> DefaultPolicy {
+        match self.stored_rules(current).and_then(|text| text.parse::<PolicySet>().ok()) {
+            Some(policy) => policy.default,
+            None => self.policy_state.active(&self.settings).default,
+        }
+    }
+
+    /// Returns the cluster's rules from the store, because the director may not have applied its newest revision yet.
+    fn stored_rules(&self, current: &Definitions) -> Option<String> {
+        plain_policy(current.current(&stored::key())?, &self.policy_state.state.load().tracker, unix_ms())
+    }
+
+    /// Returns an earlier revision's policy, unless it has none or this release cannot read it.
+    fn past_policy(&self, revision: u64) -> Option<PolicySet> {
         let state = self.policy_state.state.load();
         let history = state.tracker.history();
         let text = history.iter().find(|past| past.revision == revision).and_then(|past| past.rules.as_deref());
-        let policy = text
-            .and_then(|text| read_rules(text).ok())
-            .map_or_else(|| self.settings.config.load().policy.clone(), Arc::new);
+        read_rules(text?).ok()
+    }
 
-        let mut notes = self.policy_requests.policy_warnings(&policy);
-        notes.extend(lost_protection(&self.policy_state.active(&self.settings), &policy));
+    fn rollback_notes(&self, past: Option<&PolicySet>) -> Vec<String> {
+        let own = Arc::clone(&self.settings.config.load().policy);
+        let policy = past.unwrap_or(&own);
+
+        let mut notes = self.policy_requests.policy_warnings(policy);
+        notes.extend(lost_protection(&self.policy_state.active(&self.settings), policy));
         notes
     }
 
@@ -384,16 +416,14 @@ impl DefinitionArea for ClusterPolicyRequests {
             }
 
             let key = stored::key();
-            // A command's rules have been checked, and a rollback or a confirmation writes none.
-            let is_written = proposal.source == ChangeSource::File && !review.edits.is_empty();
-            let written = proposal
-                .changes
-                .get(&key)
-                .filter(|_| is_written)
-                .and_then(|text| text.as_deref()?.parse::<PolicySet>().ok());
-            if let Some(Err(error)) = written.map(|it| check_service_addresses(&it.rules, &self.settings.config.load()))
-            {
-                review.refuse(&key, None, error);
+            let text = proposal.changes.get(&key).and_then(Option::as_deref).filter(|_| !review.edits.is_empty());
+            if let Some(Ok(file)) = text.map(str::parse::<PolicyFile>) {
+                let checked = check_service_addresses(&file.policy.rules, &self.settings.config.load())
+                    .and_then(|()| self.check_defaults(&proposal.current, &file));
+                match checked {
+                    Ok(note) => review.notes.extend(note),
+                    Err(error) => review.refuse(&key, None, error),
+                }
             }
             match self.check_role() {
                 Ok(()) => review.notes.extend(self.rule_notes(proposal)),

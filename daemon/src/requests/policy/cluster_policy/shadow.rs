@@ -7,9 +7,8 @@
 use std::collections::BTreeSet;
 
 use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionChange, Response, ShadowPolicy};
-use overlay_control::{ApiError, Code, first_names};
+use overlay_control::{ApiError, Code, check_default_line, first_names};
 use overlay_director::definitions::ProposalReview;
-use overlay_director::plain_policy;
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_routing::policy::stored;
 use overlay_wire::HostId;
@@ -18,7 +17,6 @@ use overlay_wire::policy::{FilterAction, FilterRule, PolicyFile, PolicySet};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterPolicyRequests, check_trial};
-use crate::process::clock::unix_ms;
 use crate::requests::policy::policy_notes::lost_protection;
 use crate::requests::writing::DefinitionWriter;
 
@@ -52,6 +50,8 @@ impl ClusterPolicyRequests {
         let transaction = self.writer.begin().await?;
         let current = &transaction.current;
         let active = self.active_rules(current);
+        // Otherwise the refusal would come only with `--enforce`.
+        check_default_line(&file, self.active_default(current))?;
 
         // `policy suggest --missing` builds on the running shadow policy, so its successor may be just as outdated.
         let base = base_of(current);
@@ -136,10 +136,8 @@ impl ClusterPolicyRequests {
         ))
     }
 
-    /// Reads the store, because the director may not have applied its newest revision yet.
     fn active_rules(&self, current: &Definitions) -> ActiveRules {
-        let state = self.policy_state.state.load();
-        match current.current(&stored::key()).and_then(|entry| plain_policy(entry, &state.tracker, unix_ms())) {
+        match self.stored_rules(current) {
             Some(text) => {
                 let text = text.parse::<PolicySet>().map_or(text, |policy| policy.to_string());
                 ActiveRules { text, own_of: None }

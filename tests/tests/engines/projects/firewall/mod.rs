@@ -174,7 +174,10 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     }
 
     // For one project, the rest of the policy stays.
-    sh(h1, "echo 'deny tcp/25 from any to any' >/srv/other.txt; overlayctl policy apply /srv/other.txt");
+    sh(
+        h1,
+        "printf 'deny tcp/25 from any to any\\ndefault members\\n' >/srv/other.txt; overlayctl policy apply /srv/other.txt",
+    );
     from_guide(h1, "sudo overlayctl policy suggest --project");
     sh(h1, "overlayctl policy apply /srv/rules.txt; overlayctl policy show | grep tcp/25");
     work(&world);
