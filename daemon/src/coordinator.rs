@@ -102,6 +102,7 @@ impl CoordinatorTask {
             CoordinatorAction::ShowSites(plan) => {
                 self.sites.plan.store(plan);
                 self.sites.planned.notify_one();
+                self.sites.replanned_relay.notify_one();
             }
             CoordinatorAction::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
             CoordinatorAction::ShowProblems(ProxyKind::Sites, problems) => {

@@ -13,6 +13,7 @@ mod flow_watch;
 mod health;
 mod http_api;
 mod kubernetes;
+mod loopback_relay;
 #[cfg(test)]
 #[path = "../../tests/support/manual.rs"]
 mod manual;

@@ -22,6 +22,8 @@ pub(crate) struct SiteState {
     pub(crate) plan: ArcSwap<SitesPlan>,
     /// Wakes the watch for new entry points after each plan.
     pub(crate) planned: Notify,
+    /// Wakes the loopback relay after each plan.
+    pub(crate) replanned_relay: Notify,
     /// The director's input.
     pub(crate) requirements: watch::Sender<Arc<ProxyRequirements>>,
     /// The proxy's tables. Their revision is 0 until the first complete plan.
@@ -49,6 +51,7 @@ impl SiteState {
             plan: ArcSwap::default(),
             requirements: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
             planned: Notify::new(),
+            replanned_relay: Notify::new(),
             tables: watch::Sender::default(),
             planner: Mutex::new(SitePlanner::load(checkpoint.clone())),
             file: Mutex::new(Some(file)),

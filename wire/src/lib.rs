@@ -27,6 +27,7 @@ mod id;
 pub mod ipip;
 pub mod kubernetes;
 pub mod lanes;
+pub mod loopback_relay;
 pub mod membership;
 pub mod mesh;
 pub mod metadata;

@@ -347,7 +347,8 @@ impl FlowRecorder {
 
         let (plan, proxy_tables) = (self.sites.plan.load(), Arc::clone(&self.sites.tables.borrow()));
         let own_proxy = Vec::from_iter(containers().filter(|address| plan.facts.addresses.contains(address)));
-        let instances = proxy_tables.pools.values().flatten().map(|instance| instance.address);
+        let instances =
+            proxy_tables.pools.values().flatten().map(|instance| instance.relay.unwrap_or(instance.address));
         let peers = plan.facts.addresses.iter().filter(|it| !own_proxy.contains(it));
         let targets = instances.chain(peers.map(|peer| SocketAddr::new(*peer, PROXY_PEER_PORT)));
         for target in targets.filter(|target| !target.ip().is_loopback()) {

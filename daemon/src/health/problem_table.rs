@@ -55,6 +55,8 @@ pub(crate) enum ProblemSource {
     Edge,
     /// Sites, and this host's proxy.
     Sites,
+    /// The listener for other hosts' proxies.
+    LoopbackRelay,
     /// The mesh, and its proxy on this host.
     Mesh,
     /// `overlay-kubernetes`, or its silence.

@@ -23,6 +23,7 @@ use crate::health::metrics;
 use crate::health::problem_table::ProblemSource;
 use crate::http_api::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
+use crate::loopback_relay::LoopbackRelay;
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::process::descriptors::DescriptorStore;
 use crate::process::shutdown::ShutdownMode;
@@ -178,7 +179,14 @@ impl RunningMember {
             director: parts.director.clone(),
             problem_table: table.clone(),
         };
+        let loopback_relay = LoopbackRelay {
+            addresses: parts.host_info.addresses.clone(),
+            packet_path: parts.packet_path.clone(),
+            problem_table: table.clone(),
+            sites: parts.sites.clone(),
+        };
         let mut others = vec![
+            tokio::spawn(Arc::new(loopback_relay).run(stopped.clone())),
             tokio::spawn(moves.run(stopped.clone())),
             tokio::spawn(save_task),
             tokio::spawn(crate::process::memory::release_after_start(stopped.clone())),

@@ -55,7 +55,8 @@ impl FormerInstances {
                 *state = ListingState::Ended { since_ms: now_ms };
             }
 
-            let instance = PoolInstance { address: *address, host: host.clone(), id: id.clone(), weight: 0 };
+            let instance =
+                PoolInstance { address: *address, host: host.clone(), id: id.clone(), weight: 0, relay: None };
             let may_be_running = !gone.get_or_insert_with(|| gone_hosts(catalogue)).contains(host.as_str());
             former.push(FormerInstance { instance, has_ended, may_be_running });
         }

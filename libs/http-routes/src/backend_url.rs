@@ -137,6 +137,12 @@ fn check_v6(address: Ipv6Addr) -> Result<(), ForbiddenAddress> {
 }
 
 impl BackendUrl {
+    /// Whether it names loopback without a lookup.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        self.host.fixed_addresses().is_some_and(|addresses| addresses.iter().all(IpAddr::is_loopback))
+    }
+
     /// Returns the host and port as a `UrlHost` header has them.
     #[must_use]
     pub fn authority(&self) -> String {

@@ -82,7 +82,7 @@ impl Proxy {
         let address = SocketAddr::from(([198, 51, 100, 200], self.next_port));
         let id = format!("{service}-{}", address.port());
 
-        let instance = PoolInstance { address, host: "h1".to_owned(), id: id.clone(), weight: 1 };
+        let instance = PoolInstance { address, host: "h1".to_owned(), id: id.clone(), weight: 1, relay: None };
         self.pools.entry(service.to_owned()).or_default().push(instance);
         self.apply();
         Backend::start(address, id)

@@ -161,10 +161,13 @@ impl UpstreamTransport {
     pub(crate) async fn open(
         &self,
         address: SocketAddr,
+        relay: Option<SocketAddr>,
         protocol: UpstreamProtocol,
         addresses: SocketAddresses,
     ) -> Result<MaybeTlsStream, ConnectError> {
-        let mut socket = if self.is_to_url && address.ip().is_loopback() {
+        let mut socket = if let Some(relay) = relay {
+            timeout(CONNECT_TIMEOUT, loopback::connect_through(relay, address)).await.map_err(io::Error::from)??
+        } else if self.is_to_url && address.ip().is_loopback() {
             timeout(CONNECT_TIMEOUT, loopback::connect(address)).await.map_err(io::Error::from)??
         } else {
             dial(address).await?

@@ -19,7 +19,8 @@ impl LocalPools {
     pub(crate) fn for_ticket(&self, name: &str, address: SocketAddr) -> Arc<InstancePool> {
         let mut pools = self.0.lock();
         let shared = pools.entry((name.to_owned(), address)).or_insert_with(|| {
-            let spec = PoolInstance { address, host: "this host".to_owned(), id: name.to_owned(), weight: 1 };
+            let spec =
+                PoolInstance { address, host: "this host".to_owned(), id: name.to_owned(), weight: 1, relay: None };
             pool_of(Arc::new(vec![PoolMember { instance: Arc::new(UpstreamInstance::new(&spec)), weight: 1 }]))
         });
         pool_of(shared.members.load_full())

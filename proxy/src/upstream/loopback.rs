@@ -1,4 +1,5 @@
-//! Connections to the host's loopback. The proxy's namespace has its own, so the daemon opens them and passes them over.
+//! Connections to a host's loopback. The proxy's namespace has its own, so its daemon opens them and passes them over. The daemon of
+//! another host relays them.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -9,7 +10,9 @@ use std::sync::OnceLock;
 
 use overlay_control::api::call;
 use overlay_control::{ControlClient, ControlError};
+use overlay_wire::loopback_relay::{RelayAnswer, emit_request};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
@@ -39,6 +42,20 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<Socket> {
     match tcp.take_error()? {
         Some(error) => Err(error),
         None => Socket::to_server(tcp),
+    }
+}
+
+/// Connects to a server on the loopback of the relay's host.
+pub(super) async fn connect_through(relay: SocketAddr, server: SocketAddr) -> io::Result<Socket> {
+    let at_relay = |error: io::Error| io::Error::new(error.kind(), format!("overlayd at {relay}: {error}"));
+    let mut socket = Socket::connect(relay).await.map_err(at_relay)?;
+    socket.write_all(&emit_request(server)).await.map_err(at_relay)?;
+
+    match RelayAnswer::parse(socket.read_u8().await.map_err(at_relay)?) {
+        Some(RelayAnswer::Connected) => Ok(socket),
+        Some(RelayAnswer::Unreachable) => Err(io::Error::other("nothing accepts connections there")),
+        Some(RelayAnswer::Denied) => Err(io::Error::other("its host's sites or policy do not let this proxy call it")),
+        None => Err(io::Error::other(format!("another program than overlayd answers at {relay}"))),
     }
 }
 

@@ -19,6 +19,8 @@ use crate::signal::OnceSignal;
 #[derive(Debug)]
 pub(crate) struct UpstreamInstance {
     pub(crate) address: SocketAddr,
+    /// The daemon that leads to it, if its address is on another host's loopback.
+    pub(crate) relay: Option<SocketAddr>,
     /// Its id and host, for people.
     pub(crate) name: String,
     /// The value of the cookie that leads to it, on every proxy.
@@ -46,6 +48,7 @@ impl UpstreamInstance {
 
         Self {
             address: spec.address,
+            relay: spec.relay,
             name: format!("{} on {}", spec.id, spec.host),
             affinity_token: format!("{:016x}", digest::short(&[&spec.host, &id])),
             health: InstanceHealth::default(),

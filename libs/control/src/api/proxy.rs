@@ -91,6 +91,9 @@ pub struct PoolInstance {
     pub id: String,
     /// Its share of new requests; 0 while it only finishes those that it has.
     pub weight: u16,
+    /// The daemon that leads to it, if its address is on another host's loopback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relay: Option<SocketAddr>,
 }
 
 /// The shares of a pool's instances by locality and health, which replace their weights. An instance without a share is a standby:

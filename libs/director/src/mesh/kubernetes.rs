@@ -46,7 +46,7 @@ fn instances(tables: &KubernetesTables, key: &str, port_name: &str, avoided: &Pr
     let instance = |PortTarget { address, pod, share }: PortTarget<'_>| {
         let host = address.ip().to_string();
         let id = pod.map_or_else(|| host.clone(), str::to_owned);
-        PoolInstance { address, host, id, weight: (share == FlowEligibility::New).into() }
+        PoolInstance { address, host, id, weight: (share == FlowEligibility::New).into(), relay: None }
     };
     targets.map(instance).collect()
 }

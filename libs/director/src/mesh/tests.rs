@@ -3,8 +3,13 @@ use overlay_control::api::MeshRules;
 use super::*;
 
 fn switched(name: &str, instances: &[&str]) -> MeshedPorts {
-    let instance =
-        |at: &&str| PoolInstance { address: at.parse().unwrap(), host: "h".into(), id: (*at).into(), weight: 1 };
+    let instance = |at: &&str| PoolInstance {
+        address: at.parse().unwrap(),
+        host: "h".into(),
+        id: (*at).into(),
+        weight: 1,
+        relay: None,
+    };
     let service = MeshService {
         name: name.to_owned(),
         addresses: vec!["10.96.0.1".parse().unwrap()],

@@ -36,6 +36,12 @@ impl BackendAddress {
         Self { service: url.to_string(), host: host.to_owned(), id: String::new(), address, is_local: false }
     }
 
+    /// The relay to a host's loopback. All URLs there share it, and so one rule.
+    pub(super) fn of_relay(host: &str, address: SocketAddr) -> Self {
+        let service = "http://localhost".to_owned();
+        Self { service, host: host.to_owned(), id: String::new(), address, is_local: false }
+    }
+
     fn may_exist(&self, here: &SiteContext<'_>) -> bool {
         // A host keeps its address, but that of a container may pass to another unnoticed.
         if is_url(&self.service) {

@@ -51,7 +51,7 @@ async fn connect(
     protocol: UpstreamProtocol,
 ) -> Result<MaybeTlsStream, AttemptFailure> {
     let UpstreamCall { transport, downstream, .. } = attempt.call;
-    let opened = transport.open(lease.address(), protocol, downstream.addresses).await;
+    let opened = transport.open(lease.address(), lease.instance.relay, protocol, downstream.addresses).await;
     opened.map_err(|error| attempt.fail(AttemptFailure::Unreachable(error.reason), error.cause))
 }
 

@@ -129,7 +129,7 @@ fn device_reaches_only_the_sites_of_its_networks_and_rules() -> Result<()> {
     }
 
     let _server = Backend::start(scene.lab().view("h2")?.namespace(), "127.0.0.1:81".parse()?, "own".to_owned())?;
-    scene.ctl("h1", "site add own.site.overlay.internal --to http://localhost:81 --set http=serve")?;
+    scene.ctl("h1", "site add own.site.overlay.internal --to http://localhost:81 --hosts h2 --set http=serve")?;
     await_verdict(&laptop, "own.site", DENIED)?;
     let rule = "allow tcp/81 from device:laptop to 127.0.0.1";
     scene.await_output("h1", "trace laptop http://own.site.overlay.internal/", &[rule])?;

@@ -1,9 +1,12 @@
 //! Servers that sites name by URL: on the LAN, and on the hosts themselves.
 
+use std::io::{Read as _, Write as _};
+
 use anyhow::{Result, ensure};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::run_in;
 use overlay_tests::sites::{Backend, Edge, HOSTS, OUTSIDE, connect};
+use overlay_wire::loopback_relay;
 
 use super::{LEFT_BEHIND, await_success, edge, own_edge};
 
@@ -89,6 +92,42 @@ fn servers_on_hosts_open_to_the_proxy_alone_and_own_ports_stay_closed() -> Resul
     let mark = format!("CDN-Loop: {}", server.last().header("cdn-loop"));
     assert_eq!(connect(h3.view(), "127.0.0.1", 9821)?.ask("GET localhost/metrics", &[&mark])?.status(), 403);
     edge.ctl("site rm url.test").map(drop)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn localhost_is_one_host_through_every_proxy() -> Result<()> {
+    let Some(edge) = edge() else { return Ok(()) };
+    let hosts = edge.lab().hosts();
+    let start = |host: &overlay_netns_harness::Host| {
+        Backend::start(host.view().namespace(), "127.0.0.1:8126".parse()?, host.name().to_owned())
+    };
+    let _servers = hosts.iter().map(start).collect::<Result<Vec<_>>>()?;
+    let await_host = |host: &str| {
+        await_success(&format!("answers from {host}"), || {
+            for proxy in &HOSTS[..2] {
+                let response = connect(&edge.outside, proxy, 80)?.ask("GET local.test", &[])?;
+                ensure!(response.header("x-instance") == host, "through {proxy}: {}", response.head);
+            }
+            Ok(())
+        })
+    };
+
+    let add = "site add local.test --to http://localhost:8126 --set http=serve --set certificate=none";
+    await_output(&edge, "h1", add, "means h1")?;
+    await_host("h1")?;
+
+    // This host runs no proxy.
+    edge.ctl("site set local.test --hosts h3")?;
+    await_host("h3")?;
+    await_output(&edge, "h1", &format!("trace {OUTSIDE} http://local.test/"), "overlayd on h3 relays")?;
+    await_output(&edge, "h1", "site set local.test --hosts h1,h3", "name exactly that one")?;
+
+    // No filter stands between a host and its own address, so the relay itself must refuse.
+    let mut stranger = connect(hosts[2].view(), &hosts[2].overlay_v4().to_string(), loopback_relay::PORT)?;
+    stranger.0.get_mut().write_all(&loopback_relay::emit_request("127.0.0.1:8126".parse()?))?;
+    ensure!(stranger.0.read_exact(&mut [0]).is_err(), "the relay has answered a stranger");
+    edge.ctl("site rm local.test").map(drop)
 }
 
 #[test]

@@ -23,6 +23,21 @@ fn plan(cluster: &mut Cluster) -> SitesPlan {
     cluster.planner.plan(&inputs, &cluster.gossip_inputs(), cluster.now_ms).plan
 }
 
+fn apply_file(cluster: &mut Cluster, subject: SitesEntryKind, name: &str, text: &str) {
+    let definition = SiteDefinition { subject, name: name.to_owned(), text: Some(text.to_owned()) };
+    let source = overlay_control::api::ChangeSource::File;
+    let review = cluster.review(ChangeSet { source, ..change_set(vec![definition], None) });
+    commit(&mut cluster.store, review, cluster.now_ms).unwrap();
+}
+
+fn leads_to_own_loopback(cluster: &mut Cluster) -> bool {
+    plan(cluster).leads_to_loopback(([127, 0, 0, 1], 81).into())
+}
+
+fn asks_for_a_host(cluster: &mut Cluster) -> bool {
+    plan(cluster).warnings.iter().any(|warning| warning.code == "SITE_HOST_UNCLEAR")
+}
+
 fn answer(cluster: &mut Cluster, addresses: &str) -> SitesPlan {
     let addresses = addresses.split(' ').map(|address| address.parse().unwrap()).collect();
     cluster.lookups.handle_result("nas.lan", Ok(ResolvedAddresses { addresses, is_from_hosts_file: false }));
@@ -45,6 +60,7 @@ fn name_that_moves_to_a_forbidden_place_loses_its_servers() {
         ("64:ff9b::192.0.2.1", 9821, "port of overlayd"),
         ("10.42.1.1", 53, "port of overlayd"),
         ("10.42.1.1", 40_000, "port of overlayd"),
+        ("10.42.1.1", 7481, "port of overlayd"),
         ("192.0.2.1", 443, "belongs to a proxy"),
         ("10.42.1.2", 7443, "belongs to a proxy"),
         ("10.42.2.3", 7480, "belongs to a proxy"),
@@ -100,13 +116,58 @@ fn url_does_not_get_around_the_hosts_of_its_site() {
     let mut cluster = Cluster { instances: vec![("h2", "shop", None)], ..leading_to("http://nas.lan") };
     assert_eq!(servers(&answer(&mut cluster, "10.42.1.9")), ["10.42.1.9:80"]);
 
-    let site = SiteDefinition {
-        subject: SitesEntryKind::Site,
-        name: SITE.to_owned(),
-        text: Some(r#"{"to":"http://nas.lan","hosts":["h2"]}"#.to_owned()),
-    };
-    let source = overlay_control::api::ChangeSource::File;
-    let review = cluster.review(ChangeSet { source, ..change_set(vec![site], None) });
-    commit(&mut cluster.store, review, cluster.now_ms).unwrap();
+    apply_file(&mut cluster, SitesEntryKind::Site, SITE, r#"{"to":"http://nas.lan","hosts":["h2"]}"#);
     assert!(servers(&plan(&mut cluster)).is_empty());
+}
+
+#[test]
+fn command_records_its_host_for_loopback_and_keeps_exactly_one() {
+    let mut cluster = leading_to("http://localhost:81");
+    assert_eq!(cluster.served(SITE), "http://localhost:81 h1 h1");
+    assert!(!asks_for_a_host(&mut cluster));
+
+    let error = cluster.write(SitesEntryKind::Site, SITE, r#"{"to":"http://localhost:81","hosts":["all"]}"#, None);
+    assert!(error.unwrap_err().why.contains("name exactly that one"));
+
+    cluster.instances.push(("h2", "shop", None));
+    let mixed = r#"{"to":"shop:80","mirror":{"to":"http://[::1]:82"}}"#;
+    let error = cluster.write(SitesEntryKind::Site, "shop.test", mixed, None);
+    assert!(error.unwrap_err().why.contains("the services run on h2"));
+}
+
+#[test]
+fn loopback_of_another_host_is_never_the_proxys_own() {
+    for keys in [
+        r#""to":"http://localhost:81""#,
+        r#""to":"shop","mirror":{"to":"http://127.0.0.1:81"}"#,
+        r#""to":"shop","forward_auth":{"to":"http://localhost:81","path":"/"}"#,
+    ] {
+        for (host, is_own) in [("h1", true), ("h2", false)] {
+            let mut cluster = Cluster::new();
+            apply_file(&mut cluster, SitesEntryKind::Site, SITE, &format!(r#"{{{keys},"hosts":["{host}"]}}"#));
+            assert_eq!(leads_to_own_loopback(&mut cluster), is_own, "{keys} on {host}");
+        }
+    }
+}
+
+#[test]
+fn set_names_the_host_of_its_own_url() {
+    for (host, is_own) in [("h1", true), ("h2", false)] {
+        let mut cluster = Cluster::new();
+        let set = format!(r#"{{"forward_auth":{{"to":"http://localhost:81","path":"/"}},"hosts":["{host}"]}}"#);
+        apply_file(&mut cluster, SitesEntryKind::Settings, "login", &set);
+        apply_file(&mut cluster, SitesEntryKind::Site, SITE, r#"{"to":"shop","settings":["login"],"hosts":["h3"]}"#);
+        assert_eq!(leads_to_own_loopback(&mut cluster), is_own, "{host}");
+    }
+}
+
+#[test]
+fn site_without_a_host_keeps_its_meaning_and_status_asks() {
+    let mut cluster = Cluster::new();
+    apply_file(&mut cluster, SitesEntryKind::Site, SITE, r#"{"to":"http://localhost:81"}"#);
+    cluster.write(SitesEntryKind::Site, SITE, r#"{"to":"http://localhost:81","compress":true}"#, None).unwrap();
+    assert!(leads_to_own_loopback(&mut cluster) && asks_for_a_host(&mut cluster));
+
+    cluster.write(SitesEntryKind::Site, SITE, r#"{"to":"http://localhost:81","hosts":["h1"]}"#, None).unwrap();
+    assert!(leads_to_own_loopback(&mut cluster) && !asks_for_a_host(&mut cluster));
 }

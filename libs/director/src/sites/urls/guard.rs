@@ -11,6 +11,7 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_wire::definition::DefinitionKind;
 use overlay_wire::edge::PublicAddresses;
+use overlay_wire::loopback_relay;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 
 use crate::host_addresses;
@@ -39,6 +40,10 @@ pub(super) enum UrlRefusal {
     Untrusted(String),
     #[error("is out of the proxy's reach, because the overlay has no addresses of that family")]
     Family,
+    #[error("is on {0}, which is no member, is out of reach, or counts only after `overlayctl node grant {0}`")]
+    HostAbsent(String),
+    #[error("is on {0}, which other hosts' proxies can call only after it is upgraded from 0.6.0")]
+    HostOutdated(String),
     #[error("is closed to the proxy ({why}); it needs the rule `{rule}`")]
     Policy { why: String, rule: String },
 }
@@ -140,8 +145,9 @@ impl<'a> UrlGuard<'a> {
             return Err(UrlRefusal::Proxy);
         }
 
-        let is_redirected = self.is_in_pool(to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&to.port());
-        if is_redirected || self.daemon_ports(host, to.ip()).contains(&to.port()) {
+        let overlay_ports = [NAMES_PORT, SERVICES_PORT, loopback_relay::PORT];
+        let is_overlay_port = self.is_in_pool(to.ip()) && overlay_ports.contains(&to.port());
+        if is_overlay_port || self.daemon_ports(host, to.ip()).contains(&to.port()) {
             return Err(UrlRefusal::Daemon);
         }
         Ok(())

@@ -31,7 +31,8 @@ fn list_is_all_that_a_visitor_needs_and_opens_nothing_else() -> Result<()> {
 
     let list = format!(r#"visitors=["device:laptop","net:shop","{lan_address}"]"#);
     scene.ctl("h1", &format!("site add books.test --to books {PLAIN} --set {list}"))?;
-    scene.ctl("h1", &format!("site add own.test --to http://localhost:81 {PLAIN} --set visitors=devices"))?;
+    scene
+        .ctl("h1", &format!("site add own.test --to http://localhost:81 --hosts h2 {PLAIN} --set visitors=devices"))?;
     scene.ctl("h1", &format!("site add private.test --to books {PLAIN} --set private=true"))?;
     scene.ctl("h1", &format!("site add public.test --to books {PLAIN}"))?;
 
