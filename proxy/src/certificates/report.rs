@@ -26,6 +26,7 @@ const FURTHER_ENTRY_BYTES: usize = 14;
 const MAX_REPORTED_MISSING: usize = 1024;
 /// The most notes for `site show`, for the same reason. `status` has the first problems in full.
 const MAX_NOTES: usize = 256;
+const PUBLISH_ADVICE: &str = "if the name may be public, set its `certificate` to `acme`";
 
 #[derive(Debug, Default)]
 pub(super) struct CertificateReport {
@@ -78,10 +79,19 @@ impl CertificateReport {
                      or set its `certificate` to `none` for plain HTTP"
                 ),
             ),
-            SiteFault::PrivateNeedsDns => self.add_unordered(
+            SiteFault::HiddenLacksFile => self.add_unordered(
                 name,
-                "an authority cannot reach a private site, so it needs the DNS challenge",
-                &format!("`overlayctl proxy set {} --acme-dns`", tables.name),
+                "its certificate file is missing or has expired, and an order would make the hidden name public",
+                &format!("put a valid certificate and its key into {directory}; {PUBLISH_ADVICE}"),
+            ),
+            SiteFault::HiddenLacksWildcard => self.add_unordered(
+                name,
+                "a wildcard should cover it, and an order of its own would make the hidden name public",
+                &format!(
+                    "run `overlayctl proxy set {} --acme-dns`, or put the wildcard's certificate into {directory}; \
+                     {PUBLISH_ADVICE}",
+                    tables.name
+                ),
             ),
             SiteFault::WildcardNeedsDns => self.add_unordered(
                 name,

@@ -6,6 +6,7 @@ mod directories;
 mod exposure;
 mod files;
 mod formats;
+mod hidden;
 mod inner;
 mod limits;
 mod network;

@@ -95,8 +95,9 @@ impl OrderReport<'_> {
             (None, Some(delay)) => {
                 let verb = if failures > 0 { "has failed" } else { "has to wait" };
                 let mut next = delay.next();
-                if self.backoff.fallback(name) != WildcardFallback::Off && self.requirements.awaited.contains(name) {
-                    next += "; with `acme.single_names = true`, each site gets its own, and its name becomes public";
+                if self.could_use_single_names(name) {
+                    next += "; with `acme.single_names = true`, each site that is not hidden gets its own, \
+                             and its name becomes public";
                 }
                 report.add_problem(&format!("the order of a certificate for {name} {verb}"), &delay.why, &next);
             }
@@ -116,6 +117,12 @@ impl OrderReport<'_> {
         let note = note.and_then(|text| report.note(text));
         let source = if is_authority(name) { CertificateSource::Inner } else { CertificateSource::Acme };
         report.certificates.push(CertificateState { failures, note, ..state(name, source, current.as_deref()) });
+    }
+
+    fn could_use_single_names(&self, wildcard: &str) -> bool {
+        self.tables.settings.acme.as_ref().is_some_and(|acme| !acme.single_names)
+            && self.backoff.fallback(wildcard) != WildcardFallback::Off
+            && self.requirements.awaited.contains(wildcard)
     }
 
     fn is_replaced_by_single_names(&self, wildcard: &str) -> bool {

@@ -2,12 +2,14 @@
 //!
 //! With the DNS challenge a site gets the wildcard of its parent domain. The administrator's names come first, and the
 //! delegations (permissions for containers' labels to claim names) then share the remaining capacity round-robin.
+//!
+//! An order publishes its name. So a hidden site gets one of its own only where no wildcard or file is meant to cover it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_routes::names::is_below;
+use overlay_routes::names::{certificate_names, is_below};
 use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
-use overlay_routes::public_names::{is_public_name, ordered_wildcard, wildcard_for};
+use overlay_routes::public_names::{is_public_name, ordered_wildcard, uses_certificate, wildcard_for};
 use overlay_routes::site::CertificateSource;
 
 use super::{CertificateRequirements, MAX_ORDERED, OrderRequirement, SiteFault};
@@ -28,6 +30,8 @@ pub(super) struct OrderPlanner<'a> {
     tables: &'a ActiveTables,
     store: &'a CertificateStore,
     backoff: &'a OrderBackoff,
+    /// The wildcards that other hosts have, and this one may not have fetched yet.
+    offered_wildcards: BTreeSet<&'a str>,
     acme_hash: u64,
     has_wildcards: bool,
     is_public: bool,
@@ -47,11 +51,13 @@ impl<'a> OrderPlanner<'a> {
 
         // The names may have led to a host that was missing.
         let running: Vec<&String> = peers::running(tables).map(|peer| &peer.id).collect();
+        let offers = tables.other_peers().flat_map(|peer| &peer.certificates);
 
         Self {
             tables,
             store,
             backoff,
+            offered_wildcards: offers.map(|offer| offer.name.as_str()).filter(|name| name.starts_with('*')).collect(),
             acme_hash: digest::short(&[&format!("{acme:?} {running:?}")]),
             allows_single_names: acme.single_names,
             has_wildcards,
@@ -135,17 +141,17 @@ impl<'a> OrderPlanner<'a> {
             return Err(SiteFault::PrivateName);
         }
 
-        let is_private = site.site.settings.is_hidden();
-        if is_private && !self.has_wildcards && !is_forced {
-            return Err(SiteFault::PrivateNeedsDns);
-        }
-
         if site.name.starts_with('*') {
             return match wildcard_for(&site.name) {
                 None => Err(SiteFault::WildcardTooWide),
                 Some(_) if !self.has_wildcards => Err(SiteFault::WildcardNeedsDns),
                 Some(_) => require(requirements, &site.name, self.wildcard_requirement(quota)),
             };
+        }
+
+        let is_hidden = site.site.settings.is_hidden();
+        if is_hidden && !is_forced && !self.has_wildcards {
+            self.check_no_other_source(site)?;
         }
 
         let is_defined =
@@ -157,12 +163,32 @@ impl<'a> OrderPlanner<'a> {
             if self.expires_before(&site.name, wildcard) {
                 return require(requirements, &site.name, OrderRequirement { definitions, quota, instead_of: None });
             }
-            if !self.may_fall_back_to_name(wildcard, is_private) {
+            if is_hidden || !self.may_fall_back_to_name(wildcard) {
                 return Ok(());
             }
         }
 
         require(requirements, &site.name, OrderRequirement { definitions, quota, instead_of: wildcard })
+    }
+
+    /// Checks that neither a file nor a wildcard is meant to cover a hidden site, even one that is missing or has expired.
+    fn check_no_other_source(&self, site: &CompiledSite) -> Result<(), SiteFault> {
+        let expects_file = self.store.file_certificate(&site.name).is_some()
+            || self.store.expected.load().reason(site, &site.name, self.tables).is_some()
+            || self.tables.certified_elsewhere.contains(&site.name);
+        if expects_file {
+            return Err(SiteFault::HiddenLacksFile);
+        }
+
+        let is_site =
+            |wildcard: String| self.tables.sites.get(&wildcard).is_some_and(|it| uses_certificate(&it.site.settings));
+        let was_ordered = |wildcard: String| {
+            self.store.shared_certificate(&wildcard).is_some() || self.offered_wildcards.contains(wildcard.as_str())
+        };
+        if wildcard_for(&site.name).is_some_and(is_site) || certificate_names(&site.name).skip(1).any(was_ordered) {
+            return Err(SiteFault::HiddenLacksWildcard);
+        }
+        Ok(())
     }
 
     /// Whether a site's own certificate runs out while its wildcard still waits, perhaps for a limit that spares renewals.
@@ -172,11 +198,11 @@ impl<'a> OrderPlanner<'a> {
     }
 
     /// Whether a wildcard keeps failing, and a site may take a certificate that publishes its name instead.
-    fn may_fall_back_to_name(&self, wildcard: &str, is_private: bool) -> bool {
+    fn may_fall_back_to_name(&self, wildcard: &str) -> bool {
         let kind = self.backoff.failure(wildcard).map(|failure| failure.kind);
         let is_refused = matches!(kind, Some(ErrorKind::RejectedName | ErrorKind::Caa));
 
-        (self.allows_single_names || is_refused && !is_private)
+        (self.allows_single_names || is_refused)
             && self.backoff.fallback(wildcard) != WildcardFallback::Off
             && self.store.shared_certificate(wildcard).is_none_or(|held| held.expiry_warning(unix_ms()).is_some())
     }

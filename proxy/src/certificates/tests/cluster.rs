@@ -35,6 +35,7 @@ pub(super) struct Cluster {
     pub(super) sites: BTreeMap<String, Value>,
     pub(super) delegations: BTreeMap<String, BTreeSet<String>>,
     pub(super) revoked: BTreeSet<String>,
+    pub(super) certified_elsewhere: BTreeSet<String>,
 }
 
 impl Cluster {
@@ -53,6 +54,7 @@ impl Cluster {
             sites: BTreeMap::new(),
             delegations: BTreeMap::new(),
             revoked: BTreeSet::new(),
+            certified_elsewhere: BTreeSet::new(),
         };
         cluster.set_site(SITE, json!({ "to": "shop" }));
         cluster.gossip();
@@ -202,6 +204,7 @@ impl Cluster {
                 peers: self.hosts.iter().map(Host::as_peer).collect(),
                 delegations: self.delegations.clone(),
                 revoked: self.revoked.clone(),
+                certified_elsewhere: self.certified_elsewhere.clone(),
                 ..ProxyTables::default()
             };
 

@@ -210,16 +210,3 @@ async fn failing_wildcard_publishes_no_names_unless_that_is_allowed() {
     cluster.run(10).await;
     assert_eq!(cluster.issued(), [SITE]);
 }
-
-#[tokio::test(start_paused = true)]
-async fn private_name_reaches_no_authority() {
-    let mut cluster = Cluster::start(1);
-    cluster.set_site(SITE, json!({ "to": "shop", "private": true }));
-    cluster.run(10).await;
-    cluster.hosts[0].assert_advice("--acme-dns");
-
-    cluster.use_dns();
-    cluster.authority.lock().refuses_wildcards = true;
-    cluster.run(90).await;
-    assert_eq!(cluster.orders(), 0);
-}
