@@ -26,7 +26,7 @@ const MAX_LOCAL_DOMAINS: usize = 16;
 /// The start of the name under which the authority of a local domain is kept. No host name has a space.
 pub const LOCAL_AUTHORITY: &str = "local ";
 const SEND_TIMEOUTS: RangeInclusive<TimeSpan> = TimeSpan::from_secs(1)..=TimeSpan::from_secs(86_400);
-/// Parts of the names under which people may try to give credentials. No key has one.
+/// Parts of the names under which people may try to give credentials. Only `key_type` has one.
 const CREDENTIAL_KEYWORDS: [&str; 12] = [
     "token",
     "secret",
@@ -126,6 +126,8 @@ pub struct AcmeSettings {
     pub challenge: AcmeChallenge,
     /// The authority's profile for the certificates.
     pub profile: Option<String>,
+    /// The type of the certificates' keys.
+    pub key_type: KeyType,
     /// The resolvers that find the zone of a DNS challenge; the host's if empty.
     pub resolvers: Vec<ResolverAddress>,
     /// The longest wait until the zone's servers have the record.
@@ -145,6 +147,7 @@ impl Default for AcmeSettings {
             ca: None,
             challenge: AcmeChallenge::Http,
             profile: None,
+            key_type: KeyType::P384,
             resolvers: Vec::new(),
             dns_timeout: None,
             dns_delay: None,
@@ -213,6 +216,28 @@ impl TryFrom<String> for AcmeChallenge {
     }
 }
 
+/// The curve of an ordered certificate's ECDSA key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum KeyType {
+    /// P-256, for clients or authorities that lack the other.
+    P256,
+    /// P-384.
+    P384,
+}
+
+impl TryFrom<String> for KeyType {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.as_str() {
+            "p256" => Ok(Self::P256),
+            "p384" => Ok(Self::P384),
+            _ => Err("write `p384` or `p256`"),
+        }
+    }
+}
+
 /// Checks that a proxy's table has no key that is named like a credential.
 ///
 /// # Errors
@@ -220,7 +245,7 @@ impl TryFrom<String> for AcmeChallenge {
 pub fn refuse_credentials(table: &KeyTable) -> Result<(), ValidationError> {
     for (key, value) in table {
         let name = key.to_ascii_lowercase();
-        if CREDENTIAL_KEYWORDS.iter().any(|word| name.contains(word)) {
+        if name != "key_type" && CREDENTIAL_KEYWORDS.iter().any(|word| name.contains(word)) {
             let why = "every member stores a definition, so the DNS provider and all credentials belong in \
                        /etc/overlay-proxy/acme.env on the proxy's hosts";
             return Err(ValidationError::new(key, why));
@@ -336,6 +361,7 @@ mod tests {
             (json!({ "resolvers": "127.0.0.53" }), "acme.resolvers[0]"),
             (json!({ "dns_timeout": "0s" }), "acme.dns_timeout"),
             (json!({ "dns_delay": "2h" }), "acme.dns_delay"),
+            (json!({ "key_type": "s3cret" }), "acme.key_type"),
             (json!({ "dns": { "CF_DNS_API_TOKEN": "s3cret" } }), "acme.dns.CF_DNS_API_TOKEN"),
         ] {
             let fault = parse(acme).unwrap_err();

@@ -13,9 +13,9 @@ use std::time::Duration;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
 };
-use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings, KeyType};
 use parking_lot::Mutex;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -160,8 +160,11 @@ impl<R: RemoteAccess> AcmeClient<R> {
         current: Option<&TlsCertificate>,
     ) -> Result<(Order, SavedOrder), OrderError> {
         tracing::info!(name, "a certificate is ordered");
-        let key =
-            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| OrderError::new(ErrorKind::Other, error))?;
+        let algorithm = match self.settings.key_type {
+            KeyType::P256 => &PKCS_ECDSA_P256_SHA256,
+            KeyType::P384 => &PKCS_ECDSA_P384_SHA384,
+        };
+        let key = KeyPair::generate_for(algorithm).map_err(|error| OrderError::new(ErrorKind::Other, error))?;
         let order = self.create_order(account, name, current).await?;
 
         let saved = SavedOrder {

@@ -19,7 +19,7 @@ static PROVIDERS: LazyLock<[Arc<CryptoProvider>; KeyExchangeGroup::ALL.len()]> =
     ]
 });
 
-/// Signatures and ciphers stay with ring, which decides what keys and certificates the proxy accepts.
+/// Ciphers and most signatures stay with ring, which decides what keys and certificates the proxy accepts.
 #[allow(deprecated, reason = "it lacks post-quantum groups, and these replace its own")]
 fn provider(groups: &[&'static dyn SupportedKxGroup]) -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups: groups.to_vec(), ..tokio_rustls::rustls::crypto::ring::default_provider() })

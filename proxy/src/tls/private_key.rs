@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use overlay_routes::pem;
+use tokio_rustls::rustls::SignatureScheme;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::{Error as PemError, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::{CertifiedKey, SigningKey};
@@ -53,12 +55,21 @@ pub(super) fn certify(mut chain: Vec<CertificateDer<'static>>, key_pem: &str) ->
 /// Loads a key if it belongs to a certificate.
 fn load(key: &PrivateKeyDer<'_>, certificate: &CertificateDer<'_>) -> Option<Arc<dyn SigningKey>> {
     let key = pem::with_public_part(key, certificate).unwrap_or_else(|| key.clone_key());
-    let key = PROVIDER.key_provider.load_private_key(key).ok()?;
+    let key = signing_key(&key)?;
 
     // The same check in rustls cannot read a version 1 certificate.
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let is_pair = key.public_key().is_none_or(|public| *public == *parsed.public_key().raw);
     is_pair.then_some(key)
+}
+
+/// Loads a key that ring accepts. AWS-LC signs with one of P-384, because ring would slow every full handshake down.
+fn signing_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    let accepted = PROVIDER.key_provider.load_private_key(key.clone_key()).ok()?;
+    if accepted.choose_scheme(&[SignatureScheme::ECDSA_NISTP384_SHA384]).is_none() {
+        return Some(accepted);
+    }
+    Some(aws_lc_rs::sign::any_ecdsa_type(key).unwrap_or(accepted))
 }
 
 /// Names the kind of a certificate's key, unless it is supported.

@@ -379,7 +379,8 @@ impl PublicKeyData for PublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &rcgen::PKCS_ECDSA_P256_SHA256
+        // An uncompressed point has a tag and two coordinates.
+        if self.0.len() == 1 + 2 * 32 { &rcgen::PKCS_ECDSA_P256_SHA256 } else { &rcgen::PKCS_ECDSA_P384_SHA384 }
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 
 use overlay_control::api::ProxyRunState;
 use serde_json::json;
+use tokio_rustls::rustls::SignatureScheme;
 
 use super::authority::REFUSAL;
 use super::cluster::Cluster;
@@ -263,4 +264,26 @@ async fn removed_site_keeps_its_certificate_until_the_expiry() {
     assert!(cluster.hosts[0].store.shared_certificate(SITE).is_none());
     assert_eq!(fs::read_dir(cluster.hosts[0].state_directory.path().join("shared")).unwrap().count(), 0);
     assert_eq!(cluster.orders(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_p256_key_serves_until_its_renewal_brings_the_default_p384() {
+    let schemes = [SignatureScheme::ECDSA_NISTP256_SHA256, SignatureScheme::ECDSA_NISTP384_SHA384];
+    let scheme_in_use = |cluster: &Cluster| {
+        let certificate = cluster.hosts[0].certificate(SITE).unwrap();
+        certificate.key.key.choose_scheme(&schemes).unwrap().scheme()
+    };
+
+    let mut cluster = Cluster::start(1);
+    let defaults = cluster.acme.clone();
+    cluster.acme["key_type"] = json!("p256");
+    cluster.first_certificate().await;
+
+    cluster.acme = defaults;
+    cluster.restart(0);
+    cluster.skip(DAY).await;
+    assert_eq!((scheme_in_use(&cluster), cluster.orders()), (schemes[0], 1));
+
+    cluster.skip(60 * DAY).await;
+    assert_eq!((scheme_in_use(&cluster), cluster.orders()), (schemes[1], 2));
 }
