@@ -168,6 +168,13 @@ pub(crate) enum ProxyCommand {
         #[arg(long)]
         local: bool,
     },
+    /// Replace the authorities that `status` shows as `OLD_AUTHORITY`, on all hosts of a proxy.
+    ///
+    /// Clients must then install the new root, and remove the old one. It cannot be undone. Exits with 10 if a running host has not finished after a minute.
+    ReplaceCa {
+        /// The proxy's name.
+        name: String,
+    },
     /// Prepare the network namespace of this host's proxy. systemd runs this.
     Attach(ProxyNamespace),
     /// Remove that namespace. systemd runs this.

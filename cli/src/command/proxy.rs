@@ -1,5 +1,7 @@
 //! `overlayctl proxy`, and the network namespace of a proxy.
 
+mod replace_ca;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::process::Command;
@@ -66,6 +68,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
         }
         ProxyCommand::Addresses { name } => return print_addresses(context, name.as_deref()),
         ProxyCommand::Ca { local } => print_authorities(context, local)?,
+        ProxyCommand::ReplaceCa { name } => return replace_ca::run(context, &name),
         ProxyCommand::Attach(netns) => {
             let labels = LabelSet::from([("proxy".to_owned(), own_proxy(context)?)]);
             attach(

@@ -13,6 +13,7 @@ mod membership;
 mod mesh;
 mod names;
 mod policy_try;
+mod replace_ca;
 mod support;
 mod terminal;
 mod upgrade;

@@ -520,8 +520,8 @@ problem_codes! {
         "Yes, but private sites shut out addresses that they name. It is listed under `warnings`."
         "Say who may open each site with [`visitors`](sites.md#visitors).";
     OldAuthority "OLD_AUTHORITY" Host Flows
-        "Yes, but some clients would let the local authority vouch for any name. It is listed under `warnings`."
-        "[Replace it](proxy.md#one-level-authorities).";
+        "Yes, but some clients would let a proxy's authority vouch for any name."
+        "Run `overlayctl proxy replace-ca NAME`, and [install the new root](proxy.md#one-level-authorities) on clients.";
 }
 
 impl ProblemCode {

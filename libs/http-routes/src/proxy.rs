@@ -1,5 +1,6 @@
 //! The definition of a proxy: the hosts that run it, and the settings that all its sites share.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -54,6 +55,8 @@ pub struct ProxyDefinition {
     pub acme: Option<AcmeSettings>,
     /// The domains whose names its own authority signs.
     pub local_domains: Vec<HostName>,
+    /// Whether its hosts replace an authority that is a root without an intermediate.
+    pub replace_old_authorities: bool,
     /// The sets of settings that all its sites get.
     pub settings: Vec<String>,
     /// The proxies in front of it whose `X-Forwarded-For` and `X-Forwarded-Proto` count.
@@ -93,6 +96,7 @@ impl Default for ProxyDefinition {
             public: Vec::new(),
             acme: None,
             local_domains: Vec::new(),
+            replace_old_authorities: false,
             settings: Vec::new(),
             trusted: Vec::new(),
             keep_forwarded: false,
@@ -277,6 +281,12 @@ impl ProxyDefinition {
     pub fn local_authority(&self, name: &str) -> Option<String> {
         let domain = self.local_domains.iter().find(|domain| name == domain.0 || is_below(name, &domain.0))?;
         Some(format!("{LOCAL_AUTHORITY}{}", domain.0))
+    }
+
+    /// The names of the authorities for all its local domains.
+    #[must_use]
+    pub fn local_authorities(&self) -> BTreeSet<String> {
+        self.local_domains.iter().filter_map(|domain| self.local_authority(&domain.0)).collect()
     }
 
     /// Parses and checks a definition.

@@ -4,9 +4,7 @@
 //! domain, below a root whose key is discarded at once.
 //!
 //! In the *old form*, that of 0.5.0, the inner authority is a root itself, and its key has a second root for all local domains. A proxy
-//! keeps that form while clients may have installed it.
-
-use std::collections::BTreeSet;
+//! never creates that form. Clients may have installed it, so a stored one stays until `replace_old_authorities` is set.
 
 use anyhow::Result;
 use overlay_routes::proxy::LOCAL_AUTHORITY;
@@ -42,28 +40,20 @@ pub(super) fn is_authority(name: &str) -> bool {
     name == INNER_AUTHORITY || name.starts_with(LOCAL_AUTHORITY)
 }
 
-/// The names of the authorities for the local domains.
-pub(super) fn local_authorities(tables: &ActiveTables) -> BTreeSet<String> {
-    let domains = tables.settings.local_domains.iter();
-    domains.filter_map(|domain| tables.settings.local_authority(&domain.0)).collect()
-}
-
 /// The domain for which an authority signs.
 pub(super) fn domain_of<'a>(name: &'a str, tables: &'a ActiveTables) -> &'a str {
     name.strip_prefix(LOCAL_AUTHORITY).unwrap_or(&tables.domain)
 }
 
 /// Creates an authority with a new key. Its chain ends with the root.
-pub(super) fn create_authority(name: &str, tables: &ActiveTables) -> Result<PemBundle> {
+pub(super) fn create_authority(
+    name: &str,
+    current: Option<&TlsCertificate>,
+    tables: &ActiveTables,
+) -> Result<PemBundle> {
     let domain = domain_of(name, tables);
     let key = KeyPair::generate()?;
     let mut params = authority_params([domain], common_name(name).as_deref());
-    if name == INNER_AUTHORITY && tables.other_peers().any(|peer| peer.needs_old_authority) {
-        return Ok(PemBundle {
-            origin: domain.to_owned(),
-            ..PemBundle::generated(name, &params.self_signed(&key)?, &key)
-        });
-    }
 
     let root_key = KeyPair::generate()?;
     let mut root = authority_params([domain], Some(&format!("Overlay network root for {domain:.39}")));
@@ -73,7 +63,10 @@ pub(super) fn create_authority(name: &str, tables: &ActiveTables) -> Result<PemB
     params.use_authority_key_identifier_extension = true;
     let mut bundle = PemBundle::generated(name, &params.signed_by(&key, &Issuer::new(root, root_key))?, &key);
     bundle.chain += &pem("CERTIFICATE", root_certificate.der());
-    Ok(PemBundle { origin: domain.to_owned(), ..bundle })
+
+    let supersedes_old_form =
+        current.is_some_and(|current| has_old_form(current) || current.bundle.supersedes_old_form);
+    Ok(PemBundle { origin: domain.to_owned(), supersedes_old_form, ..bundle })
 }
 
 /// The certificate that clients install, in PEM.

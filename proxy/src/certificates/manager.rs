@@ -258,6 +258,10 @@ impl<R: RemoteAccess> CertificateManager<R> {
         let by_dns = AcmeSettings { challenge: AcmeChallenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };
         let has_dns_provider = self.remote.can_order(&by_dns);
         self.status.change_state(|state| state.has_dns_provider = has_dns_provider);
+
+        let has_old_authority =
+            self.store.shared_certificate(INNER_AUTHORITY).is_some_and(|it| inner::has_old_form(&it));
+        self.status.change_state(|state| state.has_old_authority = has_old_authority);
     }
 
     /// Starts to fetch those of a peer's certificates that may be better than this host's.

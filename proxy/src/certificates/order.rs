@@ -66,9 +66,12 @@ impl<R: RemoteAccess> CertificateOrder<R> {
                 let current = self.store.issued_by(&self.subject.name, &client.directory);
                 AcmeOrder { order: self, client, current, records: Mutex::default() }.run().await
             }
-            OrderIssuer::SelfSigned => inner::create_authority(&self.subject.name, &self.tables)
-                .map(OrderOutcome::Obtained)
-                .map_err(|error| OrderError::new(ErrorKind::Other, error)),
+            OrderIssuer::SelfSigned => {
+                let current = self.store.shared_certificate(&self.subject.name);
+                inner::create_authority(&self.subject.name, current.as_deref(), &self.tables)
+                    .map(OrderOutcome::Obtained)
+                    .map_err(|error| OrderError::new(ErrorKind::Other, error))
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_control::api::ProxyRunState;
 use overlay_routes::proxy::AcmeChallenge;
 
-use super::inner::{domain_of, is_authority};
+use super::inner::{domain_of, has_old_form, is_authority};
 use super::public_pki::TrustLevel;
 use crate::clock::unix_ms;
 use crate::digest;
@@ -44,11 +44,13 @@ pub(super) fn rank<'a>(name: &str, host: &'a str) -> (u64, &'a str) {
     (digest::short(&[name, host]), host)
 }
 
-/// Whether a revoked host may have a certificate's key, or the proxy now uses another authority.
+/// Whether a revoked host may have a certificate's key, or the proxy now uses another authority or another form of its own.
 ///
 /// An authority that fewer clients trust takes over only when the certificate is due anyway.
 pub(super) fn must_replace(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
-    is_compromised(certificate, tables) || !has_acceptable_origin(certificate, tables)
+    let is_outdated =
+        tables.settings.replace_old_authorities && is_authority(&certificate.bundle.name) && has_old_form(certificate);
+    is_outdated || is_compromised(certificate, tables) || !has_acceptable_origin(certificate, tables)
 }
 
 fn has_acceptable_origin(certificate: &TlsCertificate, tables: &ActiveTables) -> bool {
@@ -96,11 +98,18 @@ pub(super) fn is_better(theirs: &TlsCertificate, own: Option<&TlsCertificate>, t
     }
 
     if is_authority {
-        // Clients may trust the older one already.
-        (theirs.valid_ms.start, &theirs.fingerprint) < (own.valid_ms.start, &own.fingerprint)
+        authority_rank(theirs) < authority_rank(own)
     } else {
         (theirs.valid_ms.start, theirs.valid_ms.end) > (own.valid_ms.start, own.valid_ms.end)
     }
+}
+
+/// Of two authorities, the lower stays. That is the older one, which clients may trust already.
+///
+/// A replacement of the old form comes before all others. So a host that missed it cannot bring the old one back, even if the
+/// proxy's definition has lost `replace_old_authorities` by then.
+fn authority_rank(authority: &TlsCertificate) -> (bool, u64, &str) {
+    (!authority.bundle.supersedes_old_form, authority.valid_ms.start, &authority.fingerprint)
 }
 
 /// The origin that a certificate with this name must have; `None` if the proxy has no such source.

@@ -12,7 +12,7 @@ use overlay_routes::site::CertificateSource;
 use self::orders::OrderPlanner;
 use super::backoff::{DefinitionsHash, OrderBackoff};
 use super::expected::MissingFile;
-use super::inner::{is_authority, local_authorities};
+use super::inner::is_authority;
 use super::journal::OrderStage;
 use super::limits::{DelegationQuota, OrderPurpose, OrderSubject};
 use super::store::CertificateStore;
@@ -89,15 +89,15 @@ impl<'a> CertificateRequirements<'a> {
             }
         }
 
-        // Clients can install it before the first site.
-        if !tables.settings.local_domains.is_empty() {
+        // Clients can install it before the first site, and may still trust an old one after the last.
+        if !tables.settings.local_domains.is_empty() || tables.settings.replace_old_authorities {
             requirements.shared.insert(INNER_AUTHORITY.to_owned(), OrderRequirement::default());
         }
         // Only the inner authority tells whether the old form is in use.
         if store.shared_certificate(INNER_AUTHORITY).is_some() && !store.has_old_local_authority.load(Relaxed) {
-            requirements
-                .shared
-                .extend(local_authorities(tables).into_iter().map(|name| (name, OrderRequirement::default())));
+            requirements.shared.extend(
+                tables.settings.local_authorities().into_iter().map(|name| (name, OrderRequirement::default())),
+            );
         }
 
         if let Some(acme) = &tables.settings.acme {

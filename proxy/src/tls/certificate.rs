@@ -44,6 +44,9 @@ pub(crate) struct PemBundle {
     /// The ids of all hosts that may have had the key.
     #[serde(default)]
     pub(crate) known_to: BTreeSet<String>,
+    /// Whether it is an authority that was made to replace a one-level one, or has succeeded such a replacement.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) supersedes_old_form: bool,
 }
 
 impl fmt::Debug for PemBundle {

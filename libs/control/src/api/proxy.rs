@@ -127,7 +127,7 @@ pub struct ProxyPeer {
     /// Whether it can answer the DNS challenge.
     #[serde(default)]
     pub has_dns_provider: bool,
-    /// Whether it needs authorities in the one-level form, because it has stored such a local authority.
+    /// Whether it has a local authority in the one-level form, with which all hosts must then sign.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_old_authority: bool,
 }
@@ -358,6 +358,9 @@ pub struct ProxyState {
     pub has_dns_provider: bool,
     /// The root of the inner authority, in PEM. Those of the local domains follow it.
     pub authority: Option<String>,
+    /// Whether the inner authority is a root without an intermediate.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_old_authority: bool,
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<UpstreamFailure>,

@@ -232,6 +232,9 @@ pub struct ProxyInfo {
     /// The names of the running hosts that have the keys of all its authorities.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authority_holders: Vec<String>,
+    /// The names of the running hosts whose authority is a root without an intermediate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_authority_holders: Vec<String>,
 }
 
 /// All sites, proxies and delegations.

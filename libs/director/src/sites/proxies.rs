@@ -86,9 +86,10 @@ impl PlannedProxy {
     }
 
     pub(super) fn info(&self) -> ProxyInfo {
-        let authorities: BTreeSet<&str> = self.hosts.iter().filter_map(|host| host.roots().next()).collect();
+        let current = || self.hosts.iter().filter(|host| !self.has_replaced_authority(host));
+        let authorities: BTreeSet<&str> = current().filter_map(|host| host.roots().next()).collect();
         // In the one-level form, each host signs its own, and any of them vouches for the sites of all.
-        let with_local = self.hosts.iter().filter(|host| host.roots().count() > 1);
+        let with_local = current().filter(|host| host.roots().count() > 1);
         let newest = with_local.min_by_key(|host| Reverse(host.roots().count()));
         let local_authority = newest.map(|host| host.roots().skip(1).collect());
         let sole_owners = self.hosts.iter().filter(|host| self.is_sole_owner(host));
@@ -103,7 +104,21 @@ impl PlannedProxy {
             key_holders: self.hosts_with_keys(),
             sole_key_holders: sole_owners.map(|host| host.name.clone()).collect(),
             authority_holders: self.hosts_with_authorities(),
+            old_authority_holders: self.hosts_with_old_authority(),
         }
+    }
+
+    /// The names of the running hosts that have an authority in the one-level form.
+    pub(super) fn hosts_with_old_authority(&self) -> Vec<String> {
+        self.running().filter(|host| host.has_old_authority()).map(|host| host.name.clone()).collect()
+    }
+
+    /// Whether a host's last report has roots that clients should no longer install.
+    fn has_replaced_authority(&self, host: &PlannedProxyHost) -> bool {
+        let has_new_authority = |other: &PlannedProxyHost| other.roots().next().is_some() && !other.has_old_authority();
+        let has_missed_replacement = host.run != ProxyRunState::Running && self.running().any(has_new_authority);
+
+        host.has_old_authority() && (self.definition.replace_old_authorities || has_missed_replacement)
     }
 
     fn hosts_with_authorities(&self) -> Vec<String> {
@@ -145,8 +160,13 @@ impl PlannedProxyHost {
         self.shareable_certificates().filter(|state| state.source == CertificateSource::Inner.name())
     }
 
+    /// Whether it has any authority in the one-level form. A proxy of 0.6.0 shows only a local one.
+    fn has_old_authority(&self) -> bool {
+        self.presence.state.has_old_authority || self.has_old_local_authority()
+    }
+
     /// Whether it signs local names with the key of a root, which is the one-level form.
-    pub(super) fn has_old_local_authority(&self) -> bool {
+    fn has_old_local_authority(&self) -> bool {
         self.roots().count() > 1 && !self.authorities().any(|state| state.name.starts_with(LOCAL_AUTHORITY))
     }
 

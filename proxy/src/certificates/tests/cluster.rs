@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRunState, ProxyState, ProxyTables, SiteText};
+use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::site::CertificateSource;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -32,6 +33,7 @@ pub(super) struct Cluster {
     /// The proxy's setting `acme`.
     pub(super) acme: Value,
     pub(super) local_domains: Vec<&'static str>,
+    pub(super) replace_old_authorities: bool,
     pub(super) sites: BTreeMap<String, Value>,
     pub(super) delegations: BTreeMap<String, BTreeSet<String>>,
     pub(super) revoked: BTreeSet<String>,
@@ -51,6 +53,7 @@ impl Cluster {
             network: Arc::default(),
             acme: json!({ "directory": "https://authority.test/directory" }),
             local_domains: Vec::new(),
+            replace_old_authorities: false,
             sites: BTreeMap::new(),
             delegations: BTreeMap::new(),
             revoked: BTreeSet::new(),
@@ -176,7 +179,8 @@ impl Cluster {
         panic!("no request has reached the step");
     }
 
-    fn gossip(&mut self) {
+    /// Turns the reports and the definitions into new tables.
+    pub(super) fn gossip(&mut self) {
         for host in &mut self.hosts {
             if let Some((state, problems)) = host.status.take() {
                 host.reported = state;
@@ -186,6 +190,7 @@ impl Cluster {
 
         let names: Vec<&String> = self.hosts.iter().map(|host| &host.name).collect();
         let mut proxy = json!({ "hosts": names, "acme": self.acme });
+        proxy["replace_old_authorities"] = json!(self.replace_old_authorities);
         if !self.local_domains.is_empty() {
             proxy["local_domains"] = json!(self.local_domains);
         }
@@ -219,7 +224,6 @@ pub(super) struct Host {
     /// Also its id and its fingerprint.
     pub(super) name: String,
     pub(super) state: ProxyRunState,
-    pub(super) needs_old_authority: bool,
     pub(super) store: &'static CertificateStore,
     pub(super) reported: ProxyState,
     pub(super) problems: Vec<Problem>,
@@ -235,7 +239,6 @@ impl Host {
         Self {
             name,
             state: ProxyRunState::Running,
-            needs_old_authority: false,
             store: Box::leak(Box::default()),
             reported: ProxyState::default(),
             problems: Vec::new(),
@@ -258,6 +261,12 @@ impl Host {
     pub(super) fn chain(&self, name: &str) -> String {
         let certificate = self.certificate(name).expect("the host has a certificate");
         certificate.key.cert.iter().map(|der| pem("CERTIFICATE", der)).collect()
+    }
+
+    /// The roots that it reports, beginning with that of the inner authority.
+    pub(super) fn roots(&self) -> Vec<String> {
+        let all = self.reported.authority.as_deref().unwrap_or_default();
+        all.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned).collect()
     }
 
     pub(super) fn source(&self, name: &str) -> CertificateSource {
@@ -290,13 +299,14 @@ impl Host {
     fn as_peer(&self) -> ProxyPeer {
         let mut certificates = self.reported.certificates.clone();
         certificates.retain(|state| state.source != CertificateSource::Files.name() && !state.fingerprint.is_empty());
+        let has_local_authority = certificates.iter().any(|state| state.name.starts_with(LOCAL_AUTHORITY));
 
         ProxyPeer {
             host: ProxyHost { name: self.name.clone(), state: self.state, addresses: Vec::new() },
             id: self.name.clone(),
             key: self.reported.key.clone(),
             has_dns_provider: self.reported.has_dns_provider,
-            needs_old_authority: self.needs_old_authority,
+            needs_old_authority: self.roots().len() > 1 && !has_local_authority,
             certificates,
         }
     }

@@ -1,8 +1,11 @@
 //! The inner authority, and the certificates that each host issues with it.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_control::api::ProxyRunState;
 use serde_json::json;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
@@ -14,7 +17,7 @@ use super::cluster::{Cluster, Host};
 use super::{DAY, SITE, unix_s};
 use crate::certificates::inner;
 use crate::tls;
-use crate::tls::certificate::TlsCertificate;
+use crate::tls::certificate::{INNER_AUTHORITY, PemBundle, TlsCertificate};
 
 const INNER_SITE: &str = "wiki.overlay.internal";
 
@@ -22,6 +25,26 @@ fn start(host_count: usize) -> Cluster {
     let mut cluster = Cluster::start(host_count);
     cluster.sites.clear();
     cluster.set_site(INNER_SITE, json!({ "to": "wiki" }));
+    cluster
+}
+
+/// A file that 0.5.0 wrote.
+fn fixture(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fixtures/cdc7ad1a").join(file)
+}
+
+/// Starts a proxy whose first host has the authority of 0.5.0, with the local domain `home`.
+fn with_old_authority(host_count: usize) -> Cluster {
+    let mut cluster = start(host_count);
+    cluster.local_domains = vec!["home"];
+    cluster.gossip();
+
+    let state = cluster.hosts[0].state_directory.path();
+    fs::create_dir_all(state.join("shared")).unwrap();
+    for file in [format!("shared/{}.json", PemBundle::file_name(INNER_AUTHORITY)), "local-authority.json".to_owned()] {
+        fs::copy(fixture("h1-proxy/proxy-edge").join(&file), state.join(&file)).unwrap();
+    }
+    cluster.restart(0);
     cluster
 }
 
@@ -39,11 +62,6 @@ fn verifies(certificate: &TlsCertificate, name: &str, roots: RootCertStore) -> b
     let (leaf, intermediates) = certificate.key.cert.split_first().unwrap();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_s()));
     verifier.verify_server_cert(leaf, intermediates, &name.try_into().unwrap(), &[], now).is_ok()
-}
-
-fn roots(host: &Host) -> Vec<String> {
-    let all = host.reported.authority.as_ref().unwrap();
-    all.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -96,23 +114,20 @@ async fn name_outside_the_domain_is_reported_and_not_trusted() {
 
 #[tokio::test(start_paused = true)]
 async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
-    for peer_needs_old_form in [false, true] {
-        let mut cluster = start(2);
-        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = peer_needs_old_form);
+    for is_old in [false, true] {
+        let mut cluster = if is_old { with_old_authority(2) } else { start(2) };
         cluster.local_domains = vec!["home"];
         cluster.add_sites(["wiki.home", "wiki.lan"]);
         cluster.run(10).await;
 
-        let [inner, local] = &roots(&cluster.hosts[0])[..] else { panic!("there is no local authority") };
+        let [inner, local] = &cluster.hosts[0].roots()[..] else { panic!("there is no local authority") };
         assert!(cluster.hosts.iter().all(|host| is_trusted(host, "wiki.home", local)));
         assert!(!is_trusted(&cluster.hosts[1], "wiki.home", inner));
-        assert_eq!(cluster.hosts[0].store.shared_certificate("local home").is_none(), peer_needs_old_form);
+        assert!(cluster.hosts.iter().all(|host| host.reported.has_old_authority == is_old));
 
-        // An upgrade replaces nothing that clients have installed.
-        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = false);
         cluster.restart(0);
         cluster.run(5).await;
-        assert_eq!(roots(&cluster.hosts[0])[1], *local);
+        assert_eq!(cluster.hosts[0].roots()[1], *local);
 
         // A client that has the old certificate is open to no further names, and keeps those that it had.
         cluster.local_domains.push("lan");
@@ -120,16 +135,69 @@ async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
         let host = &cluster.hosts[1];
         assert!(is_trusted(host, "wiki.home", local) && is_trusted(host, INNER_SITE, inner));
         assert!(!is_trusted(host, "wiki.lan", local));
-        assert!(is_trusted(host, "wiki.lan", roots(&cluster.hosts[0]).last().unwrap()));
-
-        // The manual's way to replace the old form.
-        cluster.local_domains.clear();
-        cluster.run(5).await;
-        cluster.local_domains.push("home");
-        cluster.run(10).await;
-        assert_eq!(is_trusted(&cluster.hosts[1], "wiki.home", local), !peer_needs_old_form);
-        assert!(cluster.hosts[1].store.shared_certificate("local home").is_some());
+        assert!(is_trusted(host, "wiki.lan", cluster.hosts[0].roots().last().unwrap()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_authority_is_replaced_on_all_hosts_and_one_that_was_away_does_not_bring_it_back() {
+    let names = [INNER_SITE, "wiki.home"];
+    let trusted_count = |host: &Host, roots: &[String]| {
+        names.iter().zip(roots).filter(|(name, root)| is_trusted(host, name, root)).count()
+    };
+
+    let mut cluster = with_old_authority(3);
+    cluster.add_sites(["wiki.home"]);
+    cluster.run(10).await;
+    let old = ["inner-authority.crt", "local-authority.crt"].map(|file| fs::read_to_string(fixture(file)).unwrap());
+    assert!(cluster.hosts.iter().all(|host| trusted_count(host, &old) == 2));
+
+    cluster.stop(0, ProxyRunState::Unreachable);
+    cluster.replace_old_authorities = true;
+    cluster.run(10).await;
+    let new = cluster.hosts[1].roots();
+    assert_eq!(trusted_count(&cluster.hosts[2], &new), 2);
+
+    // A file without the key is applied before the host returns.
+    cluster.replace_old_authorities = false;
+    cluster.run(1).await;
+    (0..3).for_each(|index| cluster.restart(index));
+    cluster.run(10).await;
+    for host in &cluster.hosts {
+        assert_eq!((trusted_count(host, &old), trusted_count(host, &new)), (0, 2));
+        assert_eq!(host.roots(), new);
+        assert!(!host.reported.has_old_authority);
+    }
+
+    cluster.replace_old_authorities = true;
+    cluster.run(10).await;
+    assert_eq!(cluster.hosts[0].roots(), new);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_authority_is_replaced_although_no_site_uses_it() {
+    let mut cluster = with_old_authority(1);
+    cluster.sites.clear();
+    cluster.local_domains.clear();
+    cluster.run(10).await;
+    assert!(cluster.hosts[0].reported.has_old_authority);
+
+    cluster.replace_old_authorities = true;
+    cluster.run(5).await;
+    assert!(!cluster.hosts[0].reported.has_old_authority);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_host_that_starts_alone_does_not_replace_the_old_authority() {
+    let mut cluster = with_old_authority(2);
+    cluster.stop(0, ProxyRunState::Unreachable);
+    cluster.run(10).await;
+    let old = fs::read_to_string(fixture("inner-authority.crt")).unwrap();
+    assert!(!is_trusted(&cluster.hosts[1], INNER_SITE, &old));
+
+    cluster.restart(0);
+    cluster.run(10).await;
+    assert!(cluster.hosts.iter().all(|host| is_trusted(host, INNER_SITE, &old)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +207,7 @@ async fn stolen_key_signs_no_other_name_for_a_client_that_ignores_the_limits_of_
     cluster.run(10).await;
 
     let host = &cluster.hosts[0];
-    for (root, (authority, own)) in roots(host).iter().zip([("", INNER_SITE), ("local home", "wiki.home")]) {
+    for (root, (authority, own)) in host.roots().iter().zip([("", INNER_SITE), ("local home", "wiki.home")]) {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
         roots.roots[0].name_constraints = None;
@@ -161,8 +229,8 @@ async fn openssl_takes_only_server_certificates_from_a_local_authority() {
 
     let directory = tempfile::tempdir().unwrap();
     let bundle = &cluster.hosts[0].store.shared_certificate("local home").unwrap().bundle;
-    for (file, text) in [("root", &roots(&cluster.hosts[0])[1]), ("chain", &bundle.chain), ("key", &bundle.key)] {
-        std::fs::write(directory.path().join(file), text).unwrap();
+    for (file, text) in [("root", &cluster.hosts[0].roots()[1]), ("chain", &bundle.chain), ("key", &bundle.key)] {
+        fs::write(directory.path().join(file), text).unwrap();
     }
     for (name, purpose, passes) in [
         ("DNS:wiki.home", "sslserver", true),

@@ -110,6 +110,7 @@ fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() -> Result<()> {
     }
     await_output(lab, "h3", "cert show", "192.168.7.0/24")?;
 
+    lab.expect_problems(&["OLD_AUTHORITY"]);
     start_proxy(lab, RELEASE_0_3, "h1")?;
     await_output(lab, "h1", "proxy ca", &RELEASE_0_3.read("inner-authority.crt")?)?;
     let state = lab.host("h1")?.path("/var/lib/overlay-proxy");
@@ -167,7 +168,9 @@ fn state_of_0_3_keeps_its_stream_edge_and_the_normal_form_of_paths() -> Result<(
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn state_of_0_4_is_opened_with_its_store_device_leases_and_docker_plugin() -> Result<()> {
-    restore_with_store(RELEASE_0_4).map(drop)
+    let Some((Certified { lab }, _)) = &restore_with_store(RELEASE_0_4)? else { return Ok(()) };
+    lab.expect_problems(&["OLD_AUTHORITY"]);
+    await_problem(lab, "h1", "OLD_AUTHORITY").map(drop)
 }
 
 #[test]
@@ -202,7 +205,20 @@ fn state_of_0_5_is_opened_with_its_recording_and_local_authority() -> Result<()>
         ctl(lab, "h1", "policy suggest")?,
         format!("reject tcp/5002 from any to any name closed\n\n{suggested}")
     );
-    Ok(())
+
+    await_problem(lab, "h1", "OLD_AUTHORITY")?;
+    let said = ctl(lab, "h1", "proxy replace-ca edge")?;
+    ensure!(said.contains("clients must install the new root"), "{said}");
+
+    let roots = ctl(lab, "h1", "proxy ca")?;
+    assert_eq!(roots.matches("BEGIN CERTIFICATE").count(), 2, "{roots}");
+    for old in ["inner-authority.crt", "local-authority.crt"] {
+        ensure!(!roots.contains(&RELEASE_0_5.read(old)?), "{old} is still in use");
+    }
+    await_success("the end of the problem", || {
+        ensure!(lab.status("h1")?.problems.iter().all(|problem| problem.code != "OLD_AUTHORITY"));
+        Ok(())
+    })
 }
 
 #[test]
