@@ -1,12 +1,12 @@
-//! Certificates from files, of clients, and for inner names.
+//! Certificates from files, of clients, and for inner and hidden names.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{run_in, wait_for};
-use overlay_tests::sites::HOSTS;
+use overlay_tests::sites::{HOSTS, OUTSIDE, start_pebble};
 use std::fs;
 
-use crate::sites::edge;
+use crate::sites::{await_success, edge, own_edge};
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -84,4 +84,30 @@ fn inner_name_resolves_and_every_proxy_has_the_same_authority() -> Result<()> {
     }
     assert_eq!(edge.ask(&format!("GET {name}"), &[])?.verdict(), (404, "no_site"));
     Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn hidden_site_passes_the_http_challenge_and_stays_closed_to_the_authority() -> Result<()> {
+    const NAME: &str = "nas.example.com";
+    let Some(edge) = own_edge("hc") else { return Ok(()) };
+    let _backend = edge.backend(0, "nas")?;
+    let (pebble, root) = start_pebble(&edge, &[NAME.to_owned()])?;
+    edge.ctl(&format!(
+        "proxy set edge --set acme.directory=https://{OUTSIDE}:14000/dir --set acme.ca=@{} --set acme.profile=long",
+        edge.directory().join("pebble.crt").display()
+    ))?;
+
+    let said = edge.ctl(&format!("site add {NAME} --to nas --set visitors=198.51.100.0/24"))?;
+    assert!(said.contains(&format!("puts the name {NAME} into public logs")), "{said}");
+    let is_issued = || pebble.logged().contains("Issued certificate").then_some(());
+    wait_for("the certificate", MAX_WAIT, is_issued).with_context(|| pebble.logged())?;
+    edge.await_verdict(&format!("GET {NAME}"), (404, "no_site"))?;
+
+    edge.ctl(&format!("site set {NAME} --set visitors={OUTSIDE}/32"))?;
+    await_success("the visitor's request", || {
+        let response = edge.curl(HOSTS[0], &["--cacert", &root, &format!("https://{NAME}/")])?;
+        ensure!(response.status() == 200, "{}", response.head);
+        Ok(())
+    })
 }

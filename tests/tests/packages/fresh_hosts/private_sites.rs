@@ -59,7 +59,8 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
         hosts.h1.sh(&format!("exec 2>&1; {}", Block::find(GUIDE, "sudo overlayctl site add home.")?.as_root()))?;
     ensure!(said.contains("puts the name *.example.com into public logs"), "{said}");
     browse(&hosts, &laptop, "public", "home.example.com")?;
-    assert_eq!(authority.orders(), 1, "{}", authority.logged());
+    // Before the DNS challenge, the orders for the site itself failed, because it has no public record.
+    assert_eq!(authority.issued(), 1, "{}", authority.logged());
 
     for (machine, address) in [&hosts.h1, &hosts.h2].into_iter().zip(ADDRESSES) {
         machine.sh("nft delete table inet closed")?;
