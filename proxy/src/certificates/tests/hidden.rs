@@ -31,18 +31,15 @@ async fn assert_ordered_only_on_request(mut cluster: Cluster, why: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn hidden_site_is_ordered_and_renewed_without_the_dns_challenge() {
-    for (challenge, site) in [
-        ("http-01", json!({ "to": "shop", "visitors": "192.168.1.0/24" })),
-        ("tls-alpn-01", json!({ "to": "shop", "private": true })),
-    ] {
+    for site in [json!({ "to": "shop", "visitors": "192.168.1.0/24" }), json!({ "to": "shop", "private": true })] {
         let mut cluster = Cluster::start(1);
-        cluster.acme["challenge"] = json!(challenge);
         // Neither a delegation nor a wildcard without TLS has a certificate that would cover it.
         cluster.claim(WILDCARD, [SITE]);
         cluster.set_site(WILDCARD, json!({ "to": "shop", "certificate": "none" }));
         cluster.set_site(SITE, site);
 
         cluster.first_certificate().await;
+        cluster.run(2).await;
         cluster.skip(61 * DAY).await;
         assert_eq!(cluster.issued(), [SITE, SITE]);
         assert_eq!(cluster.hosts[0].problems, []);
@@ -87,6 +84,7 @@ async fn hidden_name_is_not_ordered_after_the_dns_challenge_is_turned_off() {
     let mut cluster = with_hidden_site(1);
     cluster.use_dns();
     cluster.first_certificate().await;
+    cluster.run(2).await;
 
     cluster.acme["challenge"] = json!("http-01");
     cluster.skip(100 * DAY).await;

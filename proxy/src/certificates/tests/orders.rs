@@ -278,6 +278,7 @@ async fn stored_p256_key_serves_until_its_renewal_brings_the_default_p384() {
     let defaults = cluster.acme.clone();
     cluster.acme["key_type"] = json!("p256");
     cluster.first_certificate().await;
+    cluster.run(2).await;
 
     cluster.acme = defaults;
     cluster.restart(0);
