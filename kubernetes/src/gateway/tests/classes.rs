@@ -213,3 +213,18 @@ fn proxies_get_a_volume_only_if_their_class_buffers_uploads() {
     let has_volume = |proxies| cluster.applied(Kind::Deployment, proxies).to_string().contains("emptyDir");
     assert_eq!([SHARED, INTERNAL].map(has_volume), [false, true]);
 }
+
+#[test]
+fn foreign_protection_is_refused_whatever_the_values_say() {
+    let stored = json!({ "overlay": { "refuseForeignProtections": false } });
+    for classes in [json!({}), json!({ "overlay": {} }), stored] {
+        let mut cluster = Cluster::new();
+        let annotations = json!({ "traefik.ingress.kubernetes.io/router.middlewares": "b-login@kubernetescrd" });
+        let object = json!({ "metadata": { "annotations": annotations }, "spec": ingress(Some("overlay")) });
+        cluster.put_whole(Kind::Ingress, "b/public", object);
+        cluster.install(json!({ "classes": classes }));
+
+        let refusals = &cluster.verdict("b/public").refusals;
+        assert!(matches!(refusals[..], [IngressRefusal::ForeignProtection(_)]), "{classes}: {refusals:?}");
+    }
+}

@@ -52,9 +52,6 @@ pub struct ClassSettings {
     /// The annotations that apply unless an Ingress has its own, with or without the prefix of ingress-nginx.
     #[serde(default, deserialize_with = "scalars")]
     pub annotations: Annotations,
-    /// Whether an Ingress is refused if another controller's annotation surely protects it.
-    #[serde(default = "on")]
-    pub refuse_foreign_protections: bool,
 }
 
 /// All faults in the default annotations of a class.
@@ -110,10 +107,6 @@ impl ClassSettings {
 
         if faults.is_empty() { Ok(()) } else { Err(ClassError(faults)) }
     }
-}
-
-fn on() -> bool {
-    true
 }
 
 fn secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ObjectKey>, D::Error> {

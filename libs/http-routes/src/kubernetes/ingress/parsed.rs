@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::annotations;
 use super::class::ClassSettings;
 use super::path::{IngressPath, PathKind, PathMatching};
 use super::settings::IngressSettings;
 use super::snippet::{PathOverlap, SnippetError};
 use super::spec::{Annotations, IngressSpec};
 use super::verdict::{IngressRefusal, IngressVerdict, IngressWarning};
-use super::{annotations, protections};
 use crate::claims::HostClaims;
 use crate::gateway::ANY_HOST;
 
@@ -23,11 +23,7 @@ pub(crate) struct ParsedIngress {
 
 impl ParsedIngress {
     pub(crate) fn read(annotations: &Annotations, spec: &IngressSpec, class: &ClassSettings) -> Self {
-        let (settings, mut verdict) = annotations::read(annotations, &class.annotations);
-        if class.refuse_foreign_protections {
-            protections::refuse_foreign(annotations, &mut verdict);
-        }
-
+        let (settings, verdict) = annotations::read(annotations, &class.annotations);
         let mut ingress = Self { paths: spec.paths(), settings, verdict };
         ingress.check_paths();
         ingress

@@ -9,7 +9,7 @@ pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const OTHER_PREFIXES: [&str; 3] = ["ingress.kubernetes.io/", "nginx.org/", "nginx.com/"];
 /// Parts of the names of annotations that may protect a backend.
 const PROTECTIONS: [&str; 7] = ["snippet", "auth-", "-auth", "jwt", "modsecurity", "owasp", "source-range"];
-/// Parts of the prefixes of further controllers, whose Ingresses are served with a warning.
+/// Parts of the prefixes of further controllers.
 const FOREIGN_CONTROLLERS: [&str; 12] = [
     "ingress",
     "traefik",
@@ -75,30 +75,22 @@ const SURE_PROTECTIONS: [&str; 19] = [
 /// The annotation by which an Ingress is served without the protections of other controllers.
 const OPT_OUT: &str = "overlay/ignore-foreign-protections";
 
-/// Judges the annotations that lack the prefix of ingress-nginx.
+/// Judges the annotations that lack the prefix of ingress-nginx. One that surely protects refuses the Ingress, unless that opts out.
 pub(super) fn judge_foreign(annotations: &Annotations, verdict: &mut IngressVerdict) {
-    for name in annotations.keys() {
+    let opts_out = annotations.get(OPT_OUT).is_some_and(|value| value == "true");
+
+    for (name, value) in annotations {
         let is_of_other_nginx = OTHER_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         if is_of_other_nginx && let Err(refusal) = check_ignorable(name) {
             verdict.refuse(refusal);
         } else if is_foreign_protection(name) {
-            verdict.warn(IngressWarning::ForeignProtection(name.clone()));
+            if surely_protects(name, value.trim()) && !opts_out {
+                verdict.refuse(IngressRefusal::ForeignProtection(name.clone()));
+            } else {
+                verdict.warn(IngressWarning::ForeignProtection(name.clone()));
+            }
         } else if is_of_other_nginx {
             verdict.warn(IngressWarning::UnknownAnnotation(name.clone()));
-        }
-    }
-}
-
-/// Turns the warnings about annotations that surely protect into refusals, unless the Ingress opts out.
-pub(super) fn refuse_foreign(annotations: &Annotations, verdict: &mut IngressVerdict) {
-    if annotations.get(OPT_OUT).is_some_and(|value| value == "true") {
-        return;
-    }
-    for (name, value) in annotations {
-        let warning = IngressWarning::ForeignProtection(name.clone());
-        if surely_protects(name, value.trim()) && verdict.warnings.contains(&warning) {
-            verdict.warnings.retain(|other| *other != warning);
-            verdict.refuse(IngressRefusal::ForeignProtection(name.clone()));
         }
     }
 }

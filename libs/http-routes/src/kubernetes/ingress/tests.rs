@@ -59,6 +59,7 @@ fn protection_that_cannot_be_honoured_refuses_the_ingress() {
         &[("backend-protocol", "HTTPS"), ("proxy-ssl-verify", "on")],
         &[("ingress.kubernetes.io/auth-type", "basic")],
         &[("nginx.org/basic-auth-secret", "users")],
+        &[("traefik.ingress.kubernetes.io/router.middlewares", "a-login@kubernetescrd")],
     ] {
         assert!(ingress(annotations, "/", "Prefix").verdict.is_refused(), "{annotations:?}");
     }

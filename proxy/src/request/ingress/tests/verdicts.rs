@@ -79,7 +79,7 @@ async fn only_a_noticeable_annotation_is_a_difference() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn foreign_protection_is_refused_unless_the_class_or_the_ingress_accepts_it() {
+async fn foreign_protection_is_refused_unless_the_ingress_accepts_it() {
     for name in [
         "traefik.ingress.kubernetes.io/router.middlewares",
         "haproxy.org/auth-type",
@@ -88,13 +88,9 @@ async fn foreign_protection_is_refused_unless_the_class_or_the_ingress_accepts_i
         let opted_out = [(name, "x"), ("overlay/ignore-foreign-protections", "true")];
         let ingresses = [ingress("a.test/", &[(name, "x")]), ingress("b.test/", &opted_out)];
 
-        let strict = Class::plain(&ingresses);
-        assert_eq!(
-            [strict.http("a.test/", &[]).await.status(), strict.http("b.test/", &[]).await.status()],
-            [503, 200]
-        );
-        let lenient = Class::new(json!({ "refuseForeignProtections": false }), &ingresses);
-        assert_eq!(lenient.verdict("a.test/").fidelity(), IngressFidelity::Different);
+        let class = Class::plain(&ingresses);
+        assert_eq!([class.http("a.test/", &[]).await.status(), class.http("b.test/", &[]).await.status()], [503, 200]);
+        assert_eq!(class.verdict("b.test/").fidelity(), IngressFidelity::Different);
     }
 }
 
