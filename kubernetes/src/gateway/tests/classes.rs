@@ -205,13 +205,13 @@ fn no_two_sets_of_proxies_have_one_name() {
 }
 
 #[test]
-fn proxies_get_a_volume_only_if_their_class_buffers_uploads() {
+fn only_the_proxies_of_ingresses_get_a_volume_for_uploads() {
     let mut cluster = Cluster::with_internal_class(OF_THE_CHART);
     cluster.put(Kind::Ingress, "b/public", ingress(Some("overlay")));
-    cluster.install(json!({ "classes": { "internal": { "annotations": { "proxy-request-buffering": "on" } } } }));
+    cluster.install(json!({ "classes": { "internal": { "annotations": { "proxy-request-buffering": "off" } } } }));
 
     let has_volume = |proxies| cluster.applied(Kind::Deployment, proxies).to_string().contains("emptyDir");
-    assert_eq!([SHARED, INTERNAL].map(has_volume), [false, true]);
+    assert_eq!([SHARED, INTERNAL, "infra/edge-overlay"].map(has_volume), [true, true, false]);
 }
 
 #[test]

@@ -104,11 +104,9 @@ impl ProxyDeployment<'_> {
         self.shape.shutdown_delay_seconds.unwrap_or(DEFAULT_SHUTDOWN_DELAY_SECONDS).into()
     }
 
-    /// Only then do the pods get an `emptyDir`, because `kubectl drain` stops at one unless it is told otherwise.
+    /// Only Ingresses buffer uploads. Other proxies get no `emptyDir`, because `kubectl drain` stops at one unless it is told otherwise.
     fn may_buffer_uploads(&self) -> bool {
-        let owner = &self.proxies.owner;
-        let class = self.settings.classes.get(&owner.key.name).filter(|_| owner.kind == Kind::IngressClass);
-        class.is_some_and(|class| class.ingresses.may_buffer_uploads())
+        self.proxies.owner.kind == Kind::IngressClass
     }
 
     fn pod_spec(&self) -> Value {

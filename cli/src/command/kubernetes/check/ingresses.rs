@@ -23,7 +23,7 @@ use overlay_routes::kubernetes::ingress::IngressFidelity;
 use serde_json::{Value, json};
 
 pub(super) use self::assessment::IngressAssessment;
-use self::counterpart::{BUFFERING, IngressScope, LIMIT_STATUS, NGINX_PREFIX, UNDERSCORES};
+use self::counterpart::{IngressScope, LIMIT_STATUS, NGINX_PREFIX};
 use self::dry_run::IngressDryRun;
 use self::installed::{InstalledGateway, merge};
 use self::origins::{IngressPlacement, MigrationOrigin};
@@ -109,30 +109,11 @@ impl TargetClass<'_> {
             report.warn(why, next);
         }
 
-        if !served.is_empty() {
-            self.note_lenient_defaults(&gaps, report);
-        }
-
         let unread: BTreeMap<_, _> = today.unread.iter().chain(&afterwards.unread).collect();
         if let Some(cause) = unread.values().next() {
             let names = some_of(&Vec::from_iter(unread.keys()));
             let why = format!("these could not be read, and are assumed to be usable: {names} ({cause})");
             report.findings.push(CheckFinding::unreadable(CHECK, &why));
-        }
-    }
-
-    /// Names the two defaults of ours that can lose or expose data, also once no old controller is left to compare with.
-    fn note_lenient_defaults(&self, gaps: &[String], report: &mut MigrationReport) {
-        let annotations = &self.installed.settings["classes"][self.name]["annotations"];
-        for (name, value, consequence) in [
-            (BUFFERING, "on", "a backend that needs Content-Length treats a chunked upload as empty"),
-            (UNDERSCORES, "false", "a client's X_User reaches backends, which may read it as X-User"),
-        ] {
-            let is_set = annotations.get(name).or(annotations.get(format!("{NGINX_PREFIX}{name}"))).is_some();
-            if !is_set && !gaps.contains(&format!("annotations.{name}")) {
-                let why = format!("the class {} does not set {name}, so {consequence}", self.name);
-                report.warn(why, &format!("set gateway.classes.{}.annotations.{name} to \"{value}\"", self.name));
-            }
         }
     }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::annotations;
 use super::protections::PREFIX;
-use super::spec::{Annotations, BUFFERING};
+use super::spec::Annotations;
 use super::verdict::{IngressRefusal, IngressWarning};
 use crate::kubernetes::ObjectKey;
 use crate::values::quoted;
@@ -32,7 +32,7 @@ pub const CONFIG_MAP_KEYS: &[&str] = &[
     "no-tls-redirect-locations",
     "proxy-body-size",
     "proxy-read-timeout",
-    BUFFERING,
+    "proxy-request-buffering",
     "proxy-send-timeout",
     "proxy-ssl-location-only",
     "ssl-redirect",
@@ -72,13 +72,6 @@ enum ClassFault {
 }
 
 impl ClassSettings {
-    /// Whether its Ingresses can have uploads buffered, for which the proxies need a volume.
-    #[must_use]
-    pub fn may_buffer_uploads(&self) -> bool {
-        let mut set = self.annotations.iter().filter(|(_, value)| !value.trim().is_empty());
-        set.any(|(name, _)| name.trim_start_matches(PREFIX) == BUFFERING)
-    }
-
     /// Checks the default annotations. A fault in them would affect every Ingress of the class.
     ///
     /// # Errors

@@ -17,9 +17,6 @@ const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The annotations of an object.
 pub type Annotations = BTreeMap<String, String>;
 
-/// The annotation that a class has to set before its Ingresses can have uploads buffered.
-pub(super) const BUFFERING: &str = "proxy-request-buffering";
-
 /// An Ingress of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct IngressObject<'a> {

@@ -10,8 +10,6 @@ use crate::values::{ValidationError, quoted};
 
 /// The differences from ingress-nginx that hold for every Ingress, and so are in no verdict.
 pub const GENERAL_DIFFERENCES: &[&str] = &[
-    "unless the class sets proxy-request-buffering, an upload of unknown length has no Content-Length for the backend",
-    "unless the class sets enable-underscores-in-headers to false, headers with underscores reach the backend",
     "the proxy's own error pages differ from nginx's",
     "a path that a backend could read as a better protected one, such as /ADMIN for /admin, gets 400",
     "with auth-url, or beside a better protected path of the same Service, only WebSockets can upgrade a connection",

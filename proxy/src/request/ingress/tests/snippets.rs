@@ -14,8 +14,10 @@ async fn headers_of_the_class_and_of_snippets_reach_both_sides() {
         proxy_set_header X-User $cookie_user;
         proxy_set_header Upgrade $http_upgrade;
         more_clear_input_headers X-Debug;"#;
-    let defaults =
-        json!({ "response-headers": "X-Frame: all\nX-All: 1", "request-headers": "X-Env: a", "hide-headers": "X-By" });
+    let defaults = json!({
+        "response-headers": "X-Frame: all\nX-All: 1", "request-headers": "X-Env: a", "hide-headers": "X-By",
+        "enable-underscores-in-headers": true,
+    });
     let annotations = [("configuration-snippet", snippet), ("rewrite-target", "/new")];
     let class = Class::new(json!({ "annotations": defaults }), &[ingress("a.test/", &annotations)]);
 

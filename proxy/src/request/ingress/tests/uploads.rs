@@ -1,4 +1,4 @@
-//! Uploads of unknown length, where the class has them buffered.
+//! Uploads of unknown length, which an Ingress buffers by default.
 
 use super::*;
 use crate::testing::sleep_secs;
@@ -6,7 +6,7 @@ use crate::testing::sleep_secs;
 const CHUNKED: &str = "Transfer-Encoding: chunked";
 
 fn buffering(max_body: &str) -> Class {
-    let settings = json!({ "annotations": { "proxy-request-buffering": "on", "proxy-body-size": max_body } });
+    let settings = json!({ "annotations": { "proxy-body-size": max_body } });
     Class::new(settings, &[ingress("a.test/", &[])])
 }
 

@@ -64,7 +64,7 @@ async fn only_a_noticeable_annotation_is_a_difference() {
         ("proxy-buffer-size", "8 KB", IngressFidelity::NotCompared),
         ("use-regex", "on", IngressFidelity::Different),
         ("proxy-request-buffering", "off", IngressFidelity::Same),
-        ("proxy-request-buffering", "on", IngressFidelity::Different),
+        ("proxy-request-buffering", "on", IngressFidelity::Same),
         ("custom-http-errors", "503", IngressFidelity::Different),
         ("proxy-body-size", "5t", IngressFidelity::Different),
         ("hsts-max-age", "1y", IngressFidelity::Different),

@@ -11,8 +11,6 @@ use crate::command::kubernetes::objects::text;
 pub(super) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The key and the annotation with the status for a client over its rate limit.
 pub(super) const LIMIT_STATUS: &str = "limit-req-status-code";
-pub(super) const BUFFERING: &str = "proxy-request-buffering";
-pub(super) const UNDERSCORES: &str = "enable-underscores-in-headers";
 
 pub(super) struct CounterpartClass {
     /// One entry of the chart's `gateway.classes`.
@@ -79,8 +77,7 @@ impl CounterpartClass {
 
     /// The defaults of ingress-nginx that are not ours.
     pub(super) fn of_nginx(cluster: &ClusterObjects) -> Self {
-        let annotations = json!({ "hsts": "true", BUFFERING: "on", UNDERSCORES: "false" });
-        let mut values = json!({ "annotations": annotations, "proxy": { "access_log": true } });
+        let mut values = json!({ "annotations": { "hsts": "true" }, "proxy": { "access_log": true } });
         if known(&cluster.ingresses).iter().any(|ingress| IngressScope::rate_limited().covers(ingress)) {
             values["annotations"][LIMIT_STATUS] = json!("503");
         }

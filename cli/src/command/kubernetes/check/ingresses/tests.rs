@@ -133,8 +133,7 @@ impl Cluster {
 #[test]
 fn plain_installation_gets_hsts_and_passes() {
     let report = Cluster::with(json!({ "worker-processes": "4", "enable-modsecurity": "false" })).check();
-    let annotations =
-        json!({ "hsts": "true", "proxy-request-buffering": "on", "enable-underscores-in-headers": "false" });
+    let annotations = json!({ "hsts": "true" });
     let class = json!({
         "replaces": "nginx", "annotations": annotations, "proxy": { "access_log": true }, "service": { "type": "LoadBalancer" },
     });
@@ -155,7 +154,6 @@ fn config_map_and_those_that_it_names_become_values() {
     let values = cluster.values("overlay");
     let annotations = json!({
         "proxy-body-size": "100m", "hsts": "false", "response-headers": "X-A: 1\nX-C: 3",
-        "proxy-request-buffering": "on", "enable-underscores-in-headers": "false",
         "auth-url": "http://web.a.svc.cluster.local/verify", "auth-response-headers": "X-User",
     });
     assert_eq!(values["annotations"], annotations);
@@ -229,17 +227,6 @@ fn ingress_that_the_old_controller_may_have_left_out_is_never_the_same() {
         cluster.expect("web", Same, &[]);
         assert_eq!(cluster.check().is_all_same(), verdict == Same);
     }
-}
-
-#[test]
-fn installed_class_is_told_that_it_streams_uploads_and_passes_underscores() {
-    let mut cluster = Cluster { installed: Some(json!({ "classes": { "overlay": {} } })), ..Cluster::default() };
-    cluster.set("Service", "a/web", json!({ "spec": { "ports": [{ "port": 80 }] } }));
-    cluster.add_ingress("web", "overlay", &[]);
-
-    cluster.expect_finding("does not set proxy-request-buffering");
-    cluster.expect_finding("does not set enable-underscores-in-headers");
-    assert!(cluster.check().is_all_same());
 }
 
 #[test]

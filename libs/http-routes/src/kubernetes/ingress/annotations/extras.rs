@@ -9,7 +9,6 @@ use crate::kubernetes::ingress::IngressRefusal;
 use crate::kubernetes::ingress::path::CHALLENGES;
 use crate::kubernetes::ingress::replacement::braced_groups;
 use crate::kubernetes::ingress::settings::IngressSettings;
-use crate::kubernetes::ingress::spec::BUFFERING;
 use crate::names::site_name;
 use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, HeaderNames, HeaderOperation};
 use crate::rewrite::HostName;
@@ -69,24 +68,25 @@ pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSett
     limits(reader, settings);
 }
 
-/// A class that sets neither key passes all headers on. One with an invalid value keeps the default of ingress-nginx.
+/// Only the class decides. An invalid value keeps the default.
 fn header_names(reader: &mut AnnotationReader<'_>) -> HeaderNames {
-    let underscores = reader.take_default("enable-underscores-in-headers");
-    let ignores_invalid = reader.take_default("ignore-invalid-headers");
+    let allows_underscores = reader.take_default("enable-underscores-in-headers").and_then(boolean);
+    let drops_invalid = reader.take_default("ignore-invalid-headers").and_then(boolean);
 
-    if underscores.or(ignores_invalid).is_none() || ignores_invalid.and_then(boolean) == Some(false) {
+    if drops_invalid == Some(false) {
         HeaderNames::Any
-    } else if underscores.and_then(boolean) == Some(true) {
+    } else if allows_underscores == Some(true) {
         HeaderNames::WithUnderscores
     } else {
         HeaderNames::Plain
     }
 }
 
-/// An Ingress has the choice only if its class sets a default, because the proxies have no volume for uploads otherwise.
+/// An Ingress with an invalid value gets that of its class.
 fn buffers_uploads(reader: &mut AnnotationReader<'_>) -> bool {
-    let Some(default) = reader.of_class(BUFFERING) else { return false };
-    reader.text(BUFFERING).and_then(boolean).or(boolean(default)).unwrap_or(true)
+    const NAME: &str = "proxy-request-buffering";
+    let of_class = reader.of_class(NAME).and_then(boolean);
+    reader.text(NAME).and_then(boolean).or(of_class).unwrap_or(true)
 }
 
 fn hsts(reader: &mut AnnotationReader<'_>) -> Option<FieldValue> {

@@ -98,9 +98,6 @@ fn consequence(name: &str) -> Option<&'static str> {
         "proxy-http-version" => "has no effect, so the backend gets HTTP/1.1",
         "proxy-next-upstream" => "has no effect, so a request is retried only after a failed connection",
         "proxy-redirect-from" => "has no effect, so the backend's redirects reach clients unchanged",
-        "proxy-request-buffering" => {
-            "has no effect unless the class sets it too, so uploads of unknown length reach the backend in chunks"
-        }
         "proxy-ssl-ciphers" | "proxy-ssl-protocols" => {
             "has no effect, so the backend is offered TLS 1.2 and 1.3 with modern ciphers"
         }
