@@ -11,8 +11,11 @@ use super::verdict::IngressWarning;
 use crate::gateway::ANY_HOST;
 use crate::kubernetes::ObjectKey;
 
-/// The starts of the annotations that ingress-nginx stores with a Service's port.
-const OF_UPSTREAM: [&str; 5] = ["affinity", "canary", "service-upstream", "session-cookie-", "upstream-hash-by"];
+/// The starts of the annotations that shape an affinity cookie. ingress-nginx stores one set with a Service's port.
+const OF_COOKIE: [&str; 2] = ["affinity-", "session-cookie-"];
+/// The starts of further annotations that it stores there.
+const OF_UPSTREAM: [&str; 3] = ["canary", "service-upstream", "upstream-hash-by-"];
+const HASH_KEY: &str = "upstream-hash-by";
 
 type IngressWarnings<'a> = Vec<(&'a ObjectKey, IngressWarning)>;
 
@@ -105,11 +108,19 @@ fn passes_through_in_nginx(host: &IngressHost<'_>, owner: &IngressLocation<'_>, 
 }
 
 fn judge_upstream<'a>(service: &ObjectKey, users: &[ServiceUse<'a>], warnings: &mut IngressWarnings<'a>) {
-    let settings = users.iter().map(|user| (user.location, upstream_settings(user.location)));
-    let first_difference = |one: &BTreeSet<(&str, &str)>, other: &BTreeSet<(&str, &str)>| {
-        one.symmetric_difference(other).next().map_or_else(String::new, |(name, _)| (*name).to_owned())
-    };
-    warn_of_disagreement(&format!("the Service {service}"), settings, first_difference, warnings);
+    let scope = format!("the Service {service}");
+    let mut locations: Vec<_> = users.iter().map(|user| user.location).collect();
+    warn_of_other_annotations(&scope, &locations, &OF_UPSTREAM, warnings);
+
+    locations.retain(|location| !location.is_canary());
+    locations.sort_by_cached_key(|location| location.object.order_in_nginx());
+    let (sticky, others): (Vec<_>, Vec<_>) =
+        locations.into_iter().partition(|location| location.ingress.settings.rule.affinity.is_some());
+    warn_of_other_annotations(&scope, &sticky, &OF_COOKIE, warnings);
+    match sticky.first() {
+        Some(holder) => warn_of_shared_affinity(holder, &others, warnings),
+        None => warn_of_shared_hash_key(&others, warnings),
+    }
 
     // A canary belongs to the main Service there, and so takes its share of all that Service's paths.
     let mains = users.iter().filter(|user| !user.location.is_canary());
@@ -119,6 +130,55 @@ fn judge_upstream<'a>(service: &ObjectKey, users: &[ServiceUse<'a>], warnings: &
         let warning = IngressWarning::DiffersByOther { name: "canary", holder: canary.clone(), consequence };
         warnings.push((main.location.object.key, warning));
     }
+}
+
+/// In ingress-nginx, one Ingress with affinity makes the whole Service follow the cookie, and no hash key counts.
+fn warn_of_shared_affinity<'a>(
+    holder: &IngressLocation<'_>,
+    others: &[&'a IngressLocation<'a>],
+    warnings: &mut IngressWarnings<'a>,
+) {
+    for location in others {
+        let consequence = if annotation(location, HASH_KEY).is_some() {
+            "overrides upstream-hash-by for all paths to this Service in ingress-nginx, but not here"
+        } else {
+            "keeps a client that sends its cookie with one pod on all paths to this Service in ingress-nginx, \
+             but here only on its own"
+        };
+        let holder = holder.object.key.clone();
+        warnings.push((location.object.key, IngressWarning::DiffersByOther { name: "affinity", holder, consequence }));
+    }
+}
+
+/// In ingress-nginx, a Service has the hash key of its oldest Ingress, or none. `locations` begins with the oldest.
+fn warn_of_shared_hash_key<'a>(locations: &[&'a IngressLocation<'a>], warnings: &mut IngressWarnings<'a>) {
+    let Some(oldest) = locations.first() else { return };
+    let shared_key = annotation(oldest, HASH_KEY);
+
+    let warning = if shared_key.is_some() {
+        let consequence = "chooses the pod for all paths to this Service in ingress-nginx, but here only for its own";
+        IngressWarning::DiffersByOther { name: HASH_KEY, holder: oldest.object.key.clone(), consequence }
+    } else {
+        let consequence = "applies, whereas ingress-nginx takes it only from the oldest Ingress of a Service";
+        IngressWarning::Differs { name: HASH_KEY.to_owned(), consequence }
+    };
+    for location in locations.iter().filter(|location| annotation(location, HASH_KEY) != shared_key) {
+        warnings.push((location.object.key, warning.clone()));
+    }
+}
+
+/// Marks Ingresses as not compared, unless they agree on the annotations whose names have these starts.
+fn warn_of_other_annotations<'a>(
+    scope: &str,
+    locations: &[&'a IngressLocation<'a>],
+    starts: &[&str],
+    warnings: &mut IngressWarnings<'a>,
+) {
+    let values = locations.iter().map(|location| (*location, annotations_starting_with(location, starts)));
+    let first_difference = |one: &BTreeSet<(&str, &str)>, other: &BTreeSet<(&str, &str)>| {
+        one.symmetric_difference(other).next().map_or_else(String::new, |(name, _)| (*name).to_owned())
+    };
+    warn_of_disagreement(scope, values, first_difference, warnings);
 }
 
 /// Marks all Ingresses of a scope as not compared, unless they agree on a value. `name` says in what two values differ.
@@ -144,13 +204,11 @@ fn annotation<'a>(location: &IngressLocation<'a>, name: &str) -> Option<&'a str>
     location.object.annotations.get(&format!("{PREFIX}{name}")).map(|value| value.trim()).filter(|it| !it.is_empty())
 }
 
-fn upstream_settings<'a>(location: &IngressLocation<'a>) -> BTreeSet<(&'a str, &'a str)> {
+fn annotations_starting_with<'a>(location: &IngressLocation<'a>, starts: &[&str]) -> BTreeSet<(&'a str, &'a str)> {
     let annotations = location.object.annotations.iter();
     let own = annotations.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
-    own.filter(|(name, value)| {
-        OF_UPSTREAM.iter().any(|start| name.starts_with(start)) && !matches!(*value, "" | "false")
-    })
-    .collect()
+    own.filter(|(name, value)| starts.iter().any(|start| name.starts_with(start)) && !matches!(*value, "" | "false"))
+        .collect()
 }
 
 /// The Secret that an Ingress's `tls` lists for a host, or else its first. The oldest Ingress with `tls` decides in ingress-nginx.

@@ -135,3 +135,11 @@ proptest! {
         matches(&read, "/");
     }
 }
+
+#[test]
+fn annotation_that_was_not_compared_is_not_also_called_harmless() {
+    for annotation in [("client-max-body-size", "8m"), ("proxy-buffer-size", "8 KB")] {
+        let verdict = ingress(&[annotation], "/", "Prefix").verdict;
+        assert_eq!((verdict.uncompared().count(), verdict.notes().count()), (1, 0), "{verdict:?}");
+    }
+}

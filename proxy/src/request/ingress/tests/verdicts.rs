@@ -13,6 +13,10 @@ async fn all_samples_are_served_and_no_protected_one_is_open() {
     samples.retain(|sample| sample["metadata"]["labels"]["from"] != "companion");
     assert_eq!(samples.len(), 98);
 
+    let same = class.translation.verdicts.values().filter(|verdict| verdict.fidelity() == IngressFidelity::Same);
+    let same = same.count();
+    assert!(same >= 80, "only {same} samples are the same");
+
     // The backends also stand for the authentication services, which turn everybody away.
     for backend in class.backends.iter().chain([&class.auth]) {
         backend.behave("401");

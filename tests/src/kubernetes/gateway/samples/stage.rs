@@ -72,12 +72,17 @@ pub(super) fn prepare(cluster: &Kubernetes) -> Result<Vec<Value>> {
     host.start("backend", &["nginx", "-e", "stderr", "-c", &config])?;
 
     api.create("/api/v1/namespaces", &json!({ "metadata": { "name": "sso" } }))?;
-    create_backend(&api, "default", "app", backend)?;
     create_backend(&api, "sso", "auth", backend)?;
     create_old_controller(&api, "nginx")?;
     create_old_controller(&api, "internal")?;
     cluster.wait_for_pods("kube-system", "k8s-app=kube-dns", 1)?;
-    create_samples(cluster)
+
+    let samples = create_samples(cluster)?;
+    for sample in &samples {
+        let name = sample["metadata"]["name"].as_str().context("a sample has no name")?;
+        create_backend(&api, "default", name, backend)?;
+    }
+    Ok(samples)
 }
 
 fn publish_login_host(cluster: &Kubernetes, address: Ipv4Addr) -> Result<()> {

@@ -108,7 +108,7 @@ impl IngressAssessment {
     }
 
     /// Whether it is known to be served as before.
-    pub(super) fn is_surely_same(&self) -> bool {
+    pub(crate) fn is_surely_same(&self) -> bool {
         self.verdict == IngressFidelity::Same && self.unverified.is_empty()
     }
 }

@@ -482,6 +482,25 @@ fn many_ingresses_are_all_named_and_each_reason_is_said_once() {
 }
 
 #[test]
+fn refused_ingresses_of_all_classes_come_first_and_the_fine_ones_are_folded() {
+    let mut cluster = Cluster { forbidden: "Secret", ..Cluster::with(json!({})) };
+    cluster.add_nginx("internal", &[]);
+    for number in 0..50 {
+        cluster.add_ingress(&format!("fine{number}"), "nginx", &[]);
+    }
+    cluster.add_ingress("unverified", "nginx", &[("auth-type", "basic"), ("auth-secret", "users")]);
+    cluster.add_ingress("unknown", "nginx", &[("client-max-body-size", "8m")]);
+    cluster.add_ingress("limited", "nginx", &[("limit-connections", "8")]);
+    cluster.add_ingress("walled", "internal", &[("enable-modsecurity", "true")]);
+
+    let text = print::report_lines(&cluster.check()).join("\n");
+    let parts = ["a/walled", "a/limited", "a/unknown", "a/unverified", "a/fine", "The chart's values"];
+    assert!(parts.map(|part| text.find(part).unwrap()).is_sorted(), "{text}");
+    assert!(text.matches("a/fine").count() < 10 && text.contains("overlay, 52 the same:"), "{text}");
+    assert_eq!(text.matches("client-max-body-size").count(), 1, "{text}");
+}
+
+#[test]
 fn global_login_over_tls_stays_unverified() {
     let cluster = Cluster::with(json!({ "global-auth-url": "https://login.example.com/verify" }));
     assert_eq!(cluster.values("overlay")["annotations"]["auth-url-verify"], "false");

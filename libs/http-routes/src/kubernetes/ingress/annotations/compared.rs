@@ -113,10 +113,22 @@ pub(super) fn judge(annotations: &Annotations, verdict: &mut IngressVerdict) {
             continue;
         }
 
+        let form = FORMS.get(name);
+        if form.is_some_and(|form| form.fits(value)) {
+            continue;
+        }
+
+        // The warning below replaces a note that would call the annotation harmless.
+        let is_note = |warning: &IngressWarning| matches!(warning, IngressWarning::UnknownAnnotation(noted) | IngressWarning::IgnoredAnnotation(noted) if noted == name);
+        let has_no_effect = verdict.warnings.iter().any(is_note);
+        verdict.warnings.retain(|warning| !is_note(warning));
+
         let differs = |consequence| IngressWarning::Differs { name: name.to_owned(), consequence };
         let uncompared = |why| IngressWarning::UncomparedAnnotation { name: name.to_owned(), why };
-        verdict.warn(match FORMS.get(name) {
-            Some(form) if form.fits(value) => continue,
+        verdict.warn(match form {
+            None if has_no_effect => {
+                uncompared("has no effect here, and is not among those that were compared with ingress-nginx")
+            }
             None => uncompared("is not among those that were compared with ingress-nginx"),
             Some(ValueSyntax::Flag) => {
                 differs("has a spelling that ingress-nginx rejects; write \"true\" or \"false\"")
