@@ -10,11 +10,18 @@ use crate::names::is_below;
 use crate::values::{FieldValue, parsed};
 
 parsed! {
-    /// An origin, whose host may begin with a wildcard, or `*`.
+    /// An origin, whose host may begin with a wildcard, or `*`, or `null` for pages that have none.
     Origin(String), "an origin such as https://app.example.com or https://*.example.com, without a path",
     |text| {
         let is_host = |host: &str| !host.is_empty() && !host.strip_prefix("*.").unwrap_or(host).contains(['/', '*', ' ']);
-        (text == "*" || text.split_once("://").is_some_and(|(_, host)| is_host(host))).then(|| text.to_ascii_lowercase())
+        (text == "*" || text == "null" || text.split_once("://").is_some_and(|(_, host)| is_host(host))).then(|| text.to_ascii_lowercase())
+    }
+}
+
+impl Origin {
+    /// Whether every website can send it. Any page can get the origin `null` from a sandboxed frame.
+    pub(crate) fn is_open_to_all(&self) -> bool {
+        matches!(self.0.as_str(), "*" | "null")
     }
 }
 

@@ -13,6 +13,7 @@ mod exposure;
 mod installed;
 mod origins;
 mod patterns;
+mod release;
 mod report;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use super::config_map;
 use super::controller::NginxController;
 use super::counterpart::{CounterpartClass, IngressScope, NGINX_PREFIX, entries};
 use super::patterns::NamePatterns;
+use super::release::NginxRelease;
 use crate::command::kubernetes::check::named::NamedObjects;
 
 /// Arguments that are read where classes, Services and backends are matched.
@@ -50,9 +51,23 @@ pub(super) fn migrate(controller: &NginxController<'_>, named: &NamedObjects, cl
         }
     }
 
+    if controller.argument("configmap").is_none() {
+        config_map::judge_defaults(controller, class);
+    }
+    judge_null_origin(controller, class);
+
     if !controller.is_on("enable-ssl-passthrough") {
         let why = "ssl-passthrough takes effect, while ingress-nginx ignores it without --enable-ssl-passthrough";
         class.add_difference(IngressScope::annotated("ssl-passthrough"), why);
+    }
+}
+
+fn judge_null_origin(controller: &NginxController<'_>, class: &mut CounterpartClass) {
+    let why = "the origin null in cors-allow-origin is allowed, while ingress-nginx before 1.13 ignores it";
+    match NginxRelease::of(controller) {
+        Some(release) if release >= NginxRelease::NULL_ORIGIN => {}
+        Some(_) => class.add_difference(IngressScope::NullOrigin, why),
+        None => class.add_possible_difference(IngressScope::NullOrigin, why),
     }
 }
 

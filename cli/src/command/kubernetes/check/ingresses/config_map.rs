@@ -10,6 +10,7 @@ use super::config_keys::{self, MIGRATED_SWITCHES, TELEMETRY};
 use super::controller::{NginxController, parse_bool};
 use super::counterpart::{CounterpartClass, IngressScope, entries};
 use super::exposure::parse_range;
+use super::release::NginxRelease;
 use crate::command::kubernetes::check::named::{NamedKind, NamedObjects};
 
 const EVERYBODY: &str = "0.0.0.0/0";
@@ -42,8 +43,9 @@ pub(super) fn migrate(
     let mut keys: RemainingKeys<'_> = entries(data).map(|(key, value)| (key, value.trim())).collect();
     keys.retain(|_, value| !value.is_empty());
 
-    judge_restrictions(&mut keys, class);
-    migrate_balancer(&mut keys, class);
+    let release = NginxRelease::of(controller);
+    judge_restrictions(&mut keys, release, class);
+    migrate_balancer(&mut keys, release, class);
     if take_switch(&mut keys, "disable-access-log") | take_switch(&mut keys, "disable-http-access-log") {
         class.values["proxy"]["access_log"] = json!(false);
     }
@@ -78,35 +80,23 @@ pub(super) fn migrate(
     }
 }
 
+/// Judges a controller without a ConfigMap. Its defaults restrict annotations too.
+pub(super) fn judge_defaults(controller: &NginxController<'_>, class: &mut CounterpartClass) {
+    judge_restrictions(&mut RemainingKeys::new(), NginxRelease::of(controller), class);
+}
+
 /// Judges the keys by which ingress-nginx leaves annotations or whole Ingresses out. The gateway serves those.
-fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) {
+fn judge_restrictions(keys: &mut RemainingKeys<'_>, release: Option<NginxRelease>, class: &mut CounterpartClass) {
     let allows_snippets = keys.remove("allow-snippet-annotations").map(|value| parse_bool(value) == Some(true));
+    let risk_level = keys.remove("annotations-risk-level").map(str::to_ascii_lowercase);
     for scope in SNIPPETS.map(IngressScope::annotated) {
-        match allows_snippets {
-            Some(true) => {}
-            Some(false) => {
-                class.add_difference(scope, "its snippet applies, although allow-snippet-annotations is off")
-            }
-            None => class.add_possible_difference(
-                scope,
-                "without allow-snippet-annotations, only old releases of ingress-nginx take its snippet",
-            ),
-        }
+        judge_snippet(scope, allows_snippets, risk_level.as_deref(), release, class);
     }
 
-    let risk = keys.remove("annotations-risk-level").filter(|level| !level.eq_ignore_ascii_case("Critical"));
-    match risk {
-        // Only snippets are critical.
-        Some(level) if level.eq_ignore_ascii_case("High") => {
-            for scope in SNIPPETS.map(IngressScope::annotated) {
-                class.add_difference(scope, "it is served, although its snippet exceeds annotations-risk-level");
-            }
-        }
-        Some(_) => class.add_possible_difference(
-            IngressScope::annotated(""),
-            "annotations-risk-level may keep ingress-nginx from serving it",
-        ),
-        None => {}
+    // Only snippets are critical, and a lower level excludes other annotations too.
+    if !matches!(risk_level.as_deref(), None | Some("critical" | "high")) {
+        let why = "annotations-risk-level may keep ingress-nginx from serving it";
+        class.add_possible_difference(IngressScope::annotated(""), why);
     }
     if keys.remove("annotation-value-word-blocklist").is_some() {
         class.add_possible_difference(
@@ -118,6 +108,37 @@ fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass
     keys.remove("global-allowed-response-headers");
     let why = "ingress-nginx refuses its requests unless global-allowed-response-headers has all its custom-headers";
     class.add_possible_difference(IngressScope::annotated("custom-headers"), why);
+}
+
+/// A snippet must pass both keys. One that is not set has the default of the release.
+fn judge_snippet(
+    scope: IngressScope,
+    allows_snippets: Option<bool>,
+    risk_level: Option<&str>,
+    release: Option<NginxRelease>,
+    class: &mut CounterpartClass,
+) {
+    let is_before = |change| release.map(|release| release < change);
+    let is_allowed = allows_snippets.or(is_before(NginxRelease::SNIPPETS_OFF));
+    let is_within_risk = risk_level.map(|level| level == "critical").or(is_before(NginxRelease::RISK_LIMITED));
+
+    match (is_allowed, is_within_risk) {
+        (Some(true), Some(true)) => {}
+        (Some(false), _) => {
+            class.add_difference(scope, "its snippet applies, although allow-snippet-annotations is off")
+        }
+        (_, Some(false)) => {
+            class.add_difference(scope, "it is served, although its snippet exceeds annotations-risk-level")
+        }
+        (None, _) => class.add_possible_difference(
+            scope,
+            "without allow-snippet-annotations, ingress-nginx takes its snippet only before 1.9",
+        ),
+        (_, None) => class.add_possible_difference(
+            scope,
+            "without annotations-risk-level, ingress-nginx serves an Ingress with a snippet only before 1.12",
+        ),
+    }
 }
 
 fn migrate_key(key: &str, value: &str, class: &mut CounterpartClass) {
@@ -161,11 +182,13 @@ fn migrate_headers(key: &str, annotation: &str, headers: &Value, class: &mut Cou
 }
 
 /// Carries over the keys that say how a load balancer in front names the client.
-fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) {
+fn migrate_balancer(keys: &mut RemainingKeys<'_>, release: Option<NginxRelease>, class: &mut CounterpartClass) {
     let uses_proxy_protocol = take_switch(keys, "use-proxy-protocol");
     let uses_forwarded = take_switch(keys, "use-forwarded-headers");
     let uses_real_ip = take_switch(keys, "enable-real-ip");
     let header = keys.remove("forwarded-for-header").filter(|name| !name.eq_ignore_ascii_case("X-Forwarded-For"));
+    // Any other name is that of a header within nginx. This one makes it read the PROXY header alone.
+    let prefers_proxy_header = keys.remove("forwarded-for-proxy-protocol-header") == Some("proxy_protocol");
     let given = keys.remove("proxy-real-ip-cidr").unwrap_or(EVERYBODY);
     if !(uses_proxy_protocol || uses_forwarded || uses_real_ip) {
         return;
@@ -177,20 +200,34 @@ fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) 
         let why = format!("proxy-real-ip-cidr is not carried over, so the balancer in front is not trusted ({fault})");
         return class.add_difference(IngressScope::All, why);
     }
-    if ranges.iter().any(|range| range == EVERYBODY) {
+    let trusts_everybody = ranges.iter().any(|range| range.ends_with("/0"));
+    if trusts_everybody {
         let why = "as in ingress-nginx, whoever reaches the proxies can claim any client address";
         class.advise(why, "narrow the ranges under `proxy` to your load balancer's");
     }
 
-    // nginx then takes the address from the PROXY header alone. Trusting headers too would let clients forge it.
     if uses_proxy_protocol {
         class.values["proxy"]["proxy_protocol"] = json!(ranges);
-        if uses_forwarded {
-            let why = "use-forwarded-headers is not carried over beside use-proxy-protocol, so X-Forwarded-Proto \
-                       counts only once its sender is in proxy.trusted";
-            class.add_difference(IngressScope::All, why);
+        if !uses_forwarded {
+            return;
         }
-        return;
+
+        let reads_headers = match release {
+            _ if prefers_proxy_header => Some(false),
+            Some(release) => Some(release >= NginxRelease::HEADERS_BESIDE_PROXY_PROTOCOL),
+            None => None,
+        };
+        // A balancer that sends the PROXY header passes a client's own X-Forwarded-For on, so not everybody may be trusted.
+        if reads_headers != Some(true) || trusts_everybody {
+            let consequence = if reads_headers == Some(false) {
+                "X-Forwarded-Proto counts only once its sender is in proxy.trusted"
+            } else {
+                "ranges and limits see the address in the PROXY header, where ingress-nginx since 1.13 takes \
+                 X-Forwarded-For; if a CDN or another proxy is in front, put its ranges into proxy.trusted"
+            };
+            let why = format!("use-forwarded-headers is not carried over beside use-proxy-protocol, so {consequence}");
+            return class.add_difference(IngressScope::All, why);
+        }
     }
 
     class.values["proxy"]["trusted"] = json!(ranges);

@@ -42,6 +42,8 @@ pub(super) enum IngressScope {
     OtherTraffic,
     /// Those with an annotation whose name begins like this, and which is not `false`.
     Annotated(String),
+    /// Those with CORS for the origin `null`.
+    NullOrigin,
     /// Those that serve any host.
     CatchAll,
 }
@@ -62,6 +64,11 @@ impl IngressScope {
             Self::OtherTraffic => false,
             Self::Annotated(start) => {
                 ingress.metadata.annotations.iter().any(|(name, value)| name.starts_with(start) && value != "false")
+            }
+            Self::NullOrigin => {
+                let origins = ingress.annotation(&format!("{NGINX_PREFIX}cors-allow-origin")).unwrap_or_default();
+                Self::annotated("enable-cors").covers(ingress)
+                    && origins.split(',').any(|origin| origin.trim() == "null")
             }
             Self::CatchAll => {
                 ingress.spec.default_backend.is_some() || ingress.spec.rules.iter().any(|rule| rule.host.is_empty())

@@ -110,7 +110,7 @@ impl MigrationReport {
                     self.other_traffic_differs = true;
                     self.warn(format!("the class {target} differs: {why}"), GUIDE);
                 }
-                IngressScope::Annotated(_) | IngressScope::CatchAll => {}
+                IngressScope::Annotated(_) | IngressScope::NullOrigin | IngressScope::CatchAll => {}
             }
         }
         for advice in &counterpart.advice {

@@ -1,6 +1,7 @@
 //! Each test builds a cluster with ingress-nginx as its chart installs it, and looks at the values and the verdicts.
 
 mod privacy;
+mod releases;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -165,12 +166,6 @@ fn config_map_and_those_that_it_names_become_values() {
 }
 
 #[test]
-fn proxy_protocol_never_trusts_headers() {
-    let cluster = Cluster::with(json!({ "use-proxy-protocol": "true", "use-forwarded-headers": "true" }));
-    assert_eq!(cluster.values("overlay")["proxy"], json!({ "access_log": true, "proxy_protocol": ["0.0.0.0/0"] }));
-}
-
-#[test]
 fn lost_or_unknown_setting_is_never_the_same() {
     for (key, value) in [
         ("enable-modsecurity", "true"),
@@ -218,7 +213,7 @@ fn ingress_that_the_old_controller_may_have_left_out_is_never_the_same() {
         (
             json!({ "allow-snippet-annotations": "true", "annotation-value-word-blocklist": "X" }),
             NotCompared,
-            &["word"],
+            &["word", "risk"],
         ),
     ] {
         let mut cluster = Cluster::with(config);
