@@ -37,6 +37,8 @@ pub(crate) struct ListenerSetSpec {
 pub(crate) struct RequestedAddress {
     pub(crate) r#type: Option<AddressType>,
     pub(crate) value: Option<String>,
+    /// The scope from which it may be reached, such as `Cluster`. It is empty by default.
+    pub(crate) routability: String,
 }
 
 impl RequestedAddress {
@@ -78,6 +80,13 @@ pub(crate) struct ListenerSpec {
     pub(crate) protocol: ListenerProtocol,
     pub(crate) tls: ListenerTls,
     pub(crate) allowed_routes: AllowedRoutes,
+    pub(crate) filters: ListenerFilters,
+}
+
+/// The filters that run before a route is chosen. None is supported.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct ListenerFilters {
+    pub(crate) requests: Vec<Value>,
 }
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]

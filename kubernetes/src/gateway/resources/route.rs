@@ -132,7 +132,14 @@ pub(crate) struct RetrySpec {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SessionPersistence {
     pub(crate) r#type: SessionType,
+    /// The cookie's name up to release 1.6 of the Gateway API.
     pub(crate) session_name: Option<String>,
+    pub(crate) cookie: SessionCookie,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct SessionCookie {
+    pub(crate) name: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]

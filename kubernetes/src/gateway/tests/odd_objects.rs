@@ -61,3 +61,33 @@ fn unknown_fields_of_a_parent_are_repeated_in_the_status() {
 
     assert_eq!(cluster.status(Kind::HttpRoute, "a/shop").unwrap()["parents"][0]["parentRef"], spec["parentRefs"][0]);
 }
+
+#[test]
+fn listener_with_filters_is_not_served() {
+    let mut cluster = Cluster::new();
+    let filters = json!({ "requests": [{ "type": "ExternalAuth", "externalAuth": { "protocol": "HTTP" } }] });
+    cluster.gateway("infra/edge", &[json!({ "name": "staff", "port": 81, "protocol": "HTTP", "filters": filters })]);
+
+    let status = cluster.status(Kind::Gateway, "infra/edge").unwrap();
+    assert!(condition_text(&status["listeners"][1], "Accepted").starts_with("False UnsupportedValue"), "{status}");
+    let listeners = &cluster.state.published[&key("infra/edge-overlay")].plan.listeners;
+    assert_eq!(Vec::from_iter(listeners.iter().map(|listener| listener.port)), [80]);
+}
+
+#[test]
+fn gateway_that_asks_for_a_routability_is_not_exposed() {
+    let mut cluster = Cluster::new();
+    let proxies = key("infra/edge-overlay");
+    let is_exposed =
+        |cluster: &Cluster| cluster.state.outcome.proxies.get(&proxies).is_some_and(|group| !group.ports.is_empty());
+    assert!(is_exposed(&cluster));
+
+    let listeners = json!([{ "name": "http", "port": 80, "protocol": "HTTP" }]);
+    let addresses = json!([{ "type": "IPAddress", "routability": "Cluster" }]);
+    let spec = json!({ "gatewayClassName": "overlay", "listeners": listeners, "addresses": addresses });
+    cluster.put(Kind::Gateway, "infra/edge", spec);
+
+    let status = cluster.status(Kind::Gateway, "infra/edge").unwrap();
+    assert!(condition_text(&status, "Accepted").starts_with("False UnsupportedAddress"), "{status}");
+    assert!(!is_exposed(&cluster));
+}

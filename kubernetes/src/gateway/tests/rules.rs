@@ -113,3 +113,10 @@ fn site_that_is_translated_again_is_sent_only_if_it_differs() {
     cluster.delete(Kind::Service, "a/web");
     assert_eq!(feed::difference(Some(&before), &cluster.state.published[&proxies]).sites.len(), 1);
 }
+
+#[test]
+fn session_cookie_has_its_name_in_the_forms_of_both_releases() {
+    for session in [json!({ "sessionName": "shop" }), json!({ "cookie": { "name": "shop" } })] {
+        assert_eq!(translated(Kind::HttpRoute, json!({ "sessionPersistence": session }))["affinity"], "shop");
+    }
+}

@@ -272,6 +272,14 @@ fn client_certificate(
 }
 
 fn address_refusal(gateway: &Gateway) -> Option<ConditionFault> {
+    if let Some(scoped) = gateway.spec.addresses.iter().find(|address| !address.routability.is_empty()) {
+        let why = format!(
+            "the routability {} is not supported; remove it, and set the Service's type in the Gateway's parameters",
+            scoped.routability
+        );
+        return Some(ConditionFault::new(ConditionReason::UnsupportedAddress, why));
+    }
+
     let unsupported = gateway.spec.addresses.iter().find(|address| !address.is_supported())?;
     let quoted = serde_json::Value::from(unsupported.value.as_deref());
     Some(ConditionFault::new(

@@ -68,6 +68,11 @@ impl<'a> ListenerState<'a> {
             listener.verdict.refusal = Some(ConditionFault::new(ConditionReason::PortUnavailable, why));
         }
 
+        if !spec.filters.requests.is_empty() {
+            let why = "a listener's filters are not supported, and may protect its routes; use a RoutePolicy instead";
+            listener.verdict.refusal = Some(ConditionFault::new(ConditionReason::UnsupportedValue, why));
+        }
+
         let is_of_gateway = owner.kind == Kind::Gateway;
         let name = if is_of_gateway { spec.name.clone() } else { format!("{}/{}", owner.key, spec.name) };
         let hostname = match &spec.hostname {

@@ -212,7 +212,8 @@ impl RouteTranslator<'_> {
             if session.r#type == SessionType::Header {
                 return Err(RouteRuleError::SessionHeader);
             }
-            let cookie = session.session_name.as_deref().unwrap_or(DEFAULT_SESSION_COOKIE);
+            let name = session.cookie.name.as_deref().or(session.session_name.as_deref());
+            let cookie = name.unwrap_or(DEFAULT_SESSION_COOKIE);
             action.rule.affinity = Some(parse("affinity", cookie)?);
         }
 
