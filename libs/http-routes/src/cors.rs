@@ -20,7 +20,8 @@ parsed! {
 
 impl Origin {
     /// Whether every website can send it. Any page can get the origin `null` from a sandboxed frame.
-    pub(crate) fn is_open_to_all(&self) -> bool {
+    #[must_use]
+    pub fn is_open_to_all(&self) -> bool {
         matches!(self.0.as_str(), "*" | "null")
     }
 }

@@ -224,7 +224,7 @@ fn foreign_protection_is_refused_whatever_the_values_say() {
         cluster.put_whole(Kind::Ingress, "b/public", object);
         cluster.install(json!({ "classes": classes }));
 
-        let refusals = &cluster.verdict("b/public").refusals;
-        assert!(matches!(refusals[..], [IngressRefusal::ForeignProtection(_)]), "{classes}: {refusals:?}");
+        let refusal = cluster.refusal("b/public").unwrap_or_default();
+        assert!(refusal.contains("another controller's protection"), "{classes}: {refusal}");
     }
 }

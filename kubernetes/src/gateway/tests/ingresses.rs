@@ -23,7 +23,7 @@ impl Cluster {
         self.ask_at((PROXIES, "https"), &format!("https://shop.test{path}"), headers)
     }
 
-    fn refusal(&self, name: &str) -> Option<String> {
+    pub(super) fn refusal(&self, name: &str) -> Option<String> {
         self.verdict(name).refusals.first().map(ToString::to_string)
     }
 

@@ -60,7 +60,8 @@ fn revoke(issuer: &TestIdentity, name: &str, last_year: i32) -> String {
 fn trusting(root: &TestIdentity, ingresses: &[Value]) -> Class {
     let mut class = Class::plain(&[]);
     class.objects.ca = pem::encode("CERTIFICATE", root.der());
-    class.apply(json!({}), ingresses);
+    // A forged header with underscores must go even where the class lets others pass.
+    class.apply(json!({ "annotations": { "enable-underscores-in-headers": true } }), ingresses);
     class
 }
 

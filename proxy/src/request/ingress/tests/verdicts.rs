@@ -1,6 +1,6 @@
 //! Verdicts, and whether requests bear them out.
 
-use overlay_routes::kubernetes::ingress::{CONFIG_MAP_KEYS, ClassSettings};
+use overlay_routes::kubernetes::ingress::{CONFIG_MAP_KEYS, ClassSettings, IngressWarning};
 
 use super::*;
 
@@ -13,9 +13,11 @@ async fn all_samples_are_served_and_no_protected_one_is_open() {
     samples.retain(|sample| sample["metadata"]["labels"]["from"] != "companion");
     assert_eq!(samples.len(), 98);
 
-    let same = class.translation.verdicts.values().filter(|verdict| verdict.fidelity() == IngressFidelity::Same);
-    let same = same.count();
-    assert!(same >= 80, "only {same} samples are the same");
+    // Each has its own Service, so none is judged by another's choice of pods.
+    for warning in class.translation.verdicts.values().flat_map(|verdict| &verdict.warnings) {
+        let is_shared = matches!(warning, IngressWarning::DiffersByOther { name: "affinity" | "upstream-hash-by", .. });
+        assert!(!is_shared, "{warning}");
+    }
 
     // The backends also stand for the authentication services, which turn everybody away.
     for backend in class.backends.iter().chain([&class.auth]) {
