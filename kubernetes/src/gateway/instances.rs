@@ -60,6 +60,7 @@ impl<'a> SliceIndex<'a> {
                     host: ip.to_string(),
                     id: name.clone(),
                     weight: 1,
+                    relay: None,
                 };
                 resolved.get(name).into_iter().flatten().map(instance).collect()
             }
@@ -112,5 +113,6 @@ fn instance(endpoint: &Endpoint, port: u16) -> Option<PoolInstance> {
         host: endpoint.node_name.as_deref().unwrap_or("another machine").to_owned(),
         id: endpoint.target_ref.name.as_ref().unwrap_or(address).clone(),
         weight: (endpoint_state(&endpoint.conditions) == EndpointState::Ready).into(),
+        relay: None,
     })
 }

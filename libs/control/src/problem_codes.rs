@@ -516,6 +516,9 @@ problem_codes! {
     SiteGuardKept "SITE_GUARD_KEPT" Host Flows
         "Yes, but a name [keeps the guard](sites.md#guard-persistence) of a container that has stopped or lost it. It is listed under `warnings`."
         "Start that container. If the name may do without the guard, run `overlayctl site forget NAME`.";
+    SiteHostUnclear "SITE_HOST_UNCLEAR" Host Flows
+        "Yes, but some proxies take a URL on `localhost` for [their own host](url-backends.md#a-hosts-loopback). It is listed under `warnings`."
+        "Name the server's host with `overlayctl site set NAME --hosts HOST`, and upgrade hosts that run 0.6.0.";
     SitePrivacy "SITE_PRIVACY" Host Flows
         "Yes, but private sites shut out addresses that they name. It is listed under `warnings`."
         "Say who may open each site with [`visitors`](sites.md#visitors).";

@@ -126,7 +126,7 @@ async fn connect(
             line.attempts = tried.len() as u8;
         });
 
-        let result = backend.transport.open(instance.address, UpstreamProtocol::Http1, addresses).await;
+        let result = backend.transport.open(instance.address, instance.relay, UpstreamProtocol::Http1, addresses).await;
         instance
             .health
             .note(if result.is_ok() { AttemptOutcome::Answered } else { AttemptOutcome::Unreachable }, now_ms());

@@ -28,6 +28,7 @@ struct InstanceKey {
     address: SocketAddr,
     host: String,
     id: String,
+    relay: Option<SocketAddr>,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +85,7 @@ impl KnownPool {
 
 impl InstanceKey {
     fn of(spec: &PoolInstance) -> Self {
-        Self { address: spec.address, host: spec.host.clone(), id: spec.id.clone() }
+        Self { address: spec.address, host: spec.host.clone(), id: spec.id.clone(), relay: spec.relay }
     }
 }
 

@@ -245,8 +245,12 @@ fn url_advice(
     let is_whole_site = site.site.is_default_rule(0);
 
     Some(match failing.reason {
+        Reason::ConnectTimeout if failing.first.relay.is_some() => {
+            let port = overlay_wire::loopback_relay::PORT;
+            format!("let the proxy call TCP port {port} of the server's host, in the policy and in any firewall there")
+        }
         Reason::ConnectFailed | Reason::ConnectTimeout if address.ip().is_loopback() => {
-            format!("check that the server listens on this host: `ss -tlnp sport = :{}`", address.port())
+            format!("check that the server listens on its host: `ss -tlnp sport = :{}`", address.port())
         }
         Reason::BackendTls if is_auth => format!("check the server with `curl {}` on this host", backend.name),
         Reason::BackendTls if !verifies || failing.cause.contains("cipher suite") => {

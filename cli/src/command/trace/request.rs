@@ -414,10 +414,15 @@ fn follow(
     } else {
         format!("see `overlayctl service show {}`", to.service)
     };
-    let instance = tracer.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
+    let mut instance = tracer.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
     if to.is_url() && instance.ip().is_loopback() {
-        tracer.pass("loopback", format!("overlayd connects the proxy to {instance} on {}", proxy.name));
-        return None;
+        let server = detail.pools.get(&to.to_string())?.iter().find(|server| server.address == instance)?;
+        let Some(relay) = server.relay.filter(|_| server.host != proxy.name) else {
+            tracer.pass("loopback", format!("overlayd connects the proxy to {instance} on the server's host"));
+            return None;
+        };
+        tracer.pass("loopback", format!("overlayd on {} relays from {relay} to {instance}", server.host));
+        instance = relay;
     }
 
     let from = proxy.addresses.iter().find(|address| address.is_ipv4() == instance.is_ipv4());

@@ -16,7 +16,7 @@ use overlay_wire::edge::PublicAddresses;
 use serde_json::Value;
 
 use super::definitions::SiteOutline;
-use super::{KINDS, SiteContext, exposure, lost_guards, weak_hashes};
+use super::{KINDS, SiteContext, exposure, lost_guards, urls, weak_hashes};
 use crate::definitions::{Proposal, ProposalReview, TrialVerdict, end_trials};
 
 /// The most definitions.
@@ -145,6 +145,7 @@ impl<'a> SiteReviewer<'a> {
         let mut table = site::table(text)?;
         let Proposal { current, now_ms, .. } = self.proposal;
         let inherited = imported::inherit(current, key, &mut table, *now_ms);
+        self.review.notes.extend(urls::record_loopback_host(self.proposal, key, &mut table, self.here)?);
         if matches!(kind, DefinitionKind::SITE | DefinitionKind::SETTINGS)
             && !table.contains_key("hosts")
             && let Some(hosts) = self.implied_hosts(key, text)?

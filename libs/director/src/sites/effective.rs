@@ -130,6 +130,13 @@ pub(super) fn title(key: &DefinitionId) -> String {
     format!("the {} {}", key.kind.noun(), key.name)
 }
 
+/// The definition behind a layer of a site: a set, or one that has a [`title`].
+pub(super) fn key_of_layer(layer: &str) -> DefinitionId {
+    let name = layer.rsplit(' ').next().unwrap_or_default();
+    let mut keys = NAME_KINDS.map(|kind| DefinitionId::new(kind, name)).into_iter();
+    keys.find(|key| title(key) == layer).unwrap_or_else(|| DefinitionId::new(DefinitionKind::SETTINGS, layer))
+}
+
 /// The other definitions whose guards hold for a name that `own` serves, the narrowest first.
 ///
 /// `inherit = false` ends the search at its definition, so the names within that one escape the wider guards too.

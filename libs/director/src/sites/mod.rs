@@ -25,6 +25,7 @@ mod listeners;
 mod lookups;
 mod lost_guards;
 mod name_owners;
+mod old_authorities;
 mod paths;
 mod plan;
 mod planner;

@@ -1,7 +1,7 @@
 //! Everything that follows from the definitions: the tables of this host's proxy, the reports, and the requirements for the packet path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::{
@@ -14,7 +14,7 @@ use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{AvailableSources, CertificateSource};
 use overlay_routes::values::{Range, RuleTarget};
 use overlay_routes::{Site, ValidationError};
-use overlay_wire::definition::DefinitionId;
+use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::PublicAddresses;
 use overlay_wire::gossip::sites::EntryParts;
 use overlay_wire::{HostId, Prefix};
@@ -22,10 +22,11 @@ use overlay_wire::{HostId, Prefix};
 use super::backend_access::{self, BackendAccess, MAX_RULES};
 use super::claims::SiteClaims;
 use super::definitions::{MeshDefinitions, SiteDefinitions, SiteOutline};
+use super::effective::{key_of_layer, title};
 use super::findings::{self, SiteFinding};
 use super::pools::{self, SitePool, TrustScope};
 use super::proxies::PlannedProxy;
-use super::urls::{UrlNeeds, UrlPools};
+use super::urls::{SiteUrl, UrlNeeds, UrlPools};
 use super::{SiteContext, composition, visitors};
 use crate::{ProxyRequirements, PublicProxy, host_addresses};
 
@@ -136,7 +137,15 @@ impl SitesPlan {
                         .sets_naming(target)
                         .next()
                         .map_or(scope, |(_, set)| TrustScope { hosts: set.hosts(), ..scope });
-                    urls.add(&url, key, trusted, &serving, &mut plan.pools, backend_access);
+                    let sets = Vec::from_iter(outline.sets_naming(target).map(|(set, _)| set.as_str()));
+                    urls.add(
+                        SiteUrl { url: &url, site: name, sets: &sets },
+                        key,
+                        trusted,
+                        &serving,
+                        &mut plan.pools,
+                        backend_access,
+                    );
                     continue;
                 }
 
@@ -371,12 +380,12 @@ impl SitesPlan {
                     target.service
                 ));
                 if !wider_hosts.is_empty() && (is_served_here || ignored.contains(self.tables.host.as_str())) {
-                    let (owner, command) = match set {
-                        Some(set) => match set.split(' ').collect::<Vec<_>>()[..] {
-                            [_, "site", name] => (set.clone(), format!("site set '{name}'")),
-                            [_, _, name] => (set.clone(), format!("site allow '{name}'")),
-                            _ => (format!("the set {set}"), format!("site settings set {set}")),
-                        },
+                    let (owner, command) = match set.map(|layer| key_of_layer(layer)) {
+                        Some(key) if key.kind == DefinitionKind::SETTINGS => {
+                            (format!("the set {}", key.name), format!("site settings set {}", key.name))
+                        }
+                        Some(key) if key.kind == DefinitionKind::SITE => (title(&key), format!("site set '{}'", key.name)),
+                        Some(key) => (title(&key), format!("site allow '{}'", key.name)),
                         None => ("the site".to_owned(), format!("site set '{name}'")),
                     };
                     let next = format!("if they are yours: `overlayctl {command} --hosts {wider_hosts}`");
@@ -566,6 +575,12 @@ impl SitesPlan {
     #[must_use]
     pub fn leads_to_loopback(&self, address: SocketAddr) -> bool {
         self.urls.loopback.contains(&address)
+    }
+
+    /// The servers on this host's loopback that other hosts' proxies may call, by the addresses of those.
+    #[must_use]
+    pub fn relayed(&self) -> &BTreeMap<IpAddr, BTreeSet<SocketAddr>> {
+        &self.urls.relayed
     }
 
     /// Whether a site has this very name.

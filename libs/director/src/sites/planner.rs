@@ -24,7 +24,7 @@ use super::presence::{ProxyPresence, ProxyPresences};
 use super::proxies::{self, PlannedProxy};
 use super::recovery::{PlanDependencies, RecoveryPhase};
 use super::urls::UrlPools;
-use super::{SiteContext, claims, devices, exposure, listeners, privacy, visitors};
+use super::{SiteContext, claims, devices, exposure, listeners, old_authorities, privacy, visitors};
 use crate::ProxyRequirements;
 use crate::definitions::{Proposal, ProposalReview};
 use crate::former_instances::FormerInstances;
@@ -111,6 +111,7 @@ impl SitePlanner {
         let mut urls = UrlPools::new(inputs, &gossip_inputs.definitions, &proxies, &here);
         let mut plan =
             SitesPlan::new((&mut self.definitions, &mut self.backend_access), &mut urls, &proxies, claims, &here);
+        plan.warnings.extend(urls.warnings());
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
@@ -122,7 +123,8 @@ impl SitePlanner {
             plan.tables.devices = devices::device_groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
-        plan.warnings.extend(privacy::warnings(&self.definitions, &proxies, &here));
+        plan.problems.extend(old_authorities::problems(&proxies, &here));
+        plan.warnings.extend(privacy::warnings(&self.definitions, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();
         plan.published = self.document(&proxies, &plan.urls.lookups, &here);

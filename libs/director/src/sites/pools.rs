@@ -94,7 +94,7 @@ impl SitePool {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
             let mut fault = format!("there is no service {}", target.service);
             if target.service == "localhost" {
-                fault = format!("{fault}; a site reaches its proxy's host at http://{target}");
+                fault = format!("{fault}; a site reaches a host's loopback at http://{target}");
             }
             return Self { fault: Some(fault), ..Self::default() };
         };
@@ -179,6 +179,7 @@ impl SitePool {
                 host: member.node.to_string(),
                 id: member.instance.id.clone(),
                 weight: if *phase == chosen { member.instance.weight } else { 0 },
+                relay: None,
             });
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::public_names::{is_public_name, ordered_name};
+use overlay_routes::public_names::{OrderedName, is_public_name, ordered_name, uses_certificate};
 use overlay_routes::site::{CertificateSource, SiteSettings};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site};
@@ -15,27 +15,11 @@ use super::SiteContext;
 use super::definitions::SiteDefinitions;
 use super::effective::DefinitionTexts;
 use super::plan::SitesPlan;
-use super::proxies::PlannedProxy;
 use crate::definitions::Proposal;
 
 /// The warnings about the proxies that every host shows.
-pub(super) fn warnings(
-    definitions: &SiteDefinitions,
-    proxies: &[PlannedProxy],
-    here: &SiteContext<'_>,
-) -> Vec<Problem> {
+pub(super) fn warnings(definitions: &SiteDefinitions, here: &SiteContext<'_>) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    for PlannedProxy { name, hosts, .. } in proxies {
-        if hosts.iter().any(|host| host.has_old_local_authority()) {
-            warnings.push(Problem {
-                code: ProblemCode::OldAuthority.into(),
-                what: format!("the local authority of the proxy {name} signs with the key of its root"),
-                why: "Java and Android ignore its name constraints, so its key could vouch for any name there"
-                    .to_owned(),
-                next: "replace it as docs/reference/proxy.md says".to_owned(),
-            });
-        }
-    }
 
     // A proxy's settings make an inner name private on purpose.
     let sites = definitions.sites.iter().chain(&definitions.composed).filter(|(_, site)| !site.recipe.is_inner);
@@ -139,7 +123,7 @@ impl SitesPlan {
         old: &DefinitionTexts<'_>,
         new: &DefinitionTexts<'_>,
     ) -> Vec<String> {
-        let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &SiteSettings| -> BTreeSet<String> {
+        let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &SiteSettings| -> BTreeSet<OrderedName> {
             let keys = |pattern: &str| {
                 [DefinitionKind::SITE, DefinitionKind::DELEGATION].map(|kind| DefinitionId::new(kind, pattern))
             };
@@ -149,8 +133,17 @@ impl SitesPlan {
                 .iter()
                 .filter(|(proxy, _)| settings.proxies.is_empty() || settings.proxies.iter().any(|it| it == proxy));
             let serving = serving.filter(|_| settings.is_hidden());
+            let is_certified_site = |proxy: &str, pattern: &str| {
+                let key = DefinitionId::new(DefinitionKind::SITE, pattern);
+                let Some((own, Ok(Site { settings, .. }))) = texts.serving_definition(&key) else { return false };
+                let is_served = settings.proxies.is_empty() || settings.proxies.iter().any(|it| it == proxy);
+                own == key && is_served && uses_certificate(&settings)
+            };
             serving
-                .filter_map(|(_, proxy)| ordered_name(name, settings, proxy, &self.tables.domain, is_defined))
+                .filter_map(|(proxy_name, proxy)| {
+                    let is_certified_site = |pattern: &str| is_certified_site(proxy_name, pattern);
+                    ordered_name(name, settings, proxy, &self.tables.domain, is_defined, is_certified_site)
+                })
                 .collect()
         };
         let ordered_for = |texts: &DefinitionTexts<'_>, key: &DefinitionId| match texts.serving_definition(key) {
@@ -164,7 +157,7 @@ impl SitesPlan {
             .filter(|key| matches!(key.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION))
             .cloned()
             .collect();
-        let mut published: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        let mut published: BTreeMap<OrderedName, BTreeSet<&str>> = BTreeMap::new();
         if proposal.changes.keys().any(|key| matches!(key.kind, DefinitionKind::PROXY | DefinitionKind::SETTINGS)) {
             keys.extend(self.list.delegations.keys().map(|name| DefinitionId::new(DefinitionKind::DELEGATION, name)));
             keys.extend(
@@ -205,8 +198,8 @@ impl SitesPlan {
             }
         }
 
-        let note = |(certified, sites): (String, BTreeSet<&str>)| {
-            format!("the certificate for {} puts the name {certified} into public logs", first_names(sites))
+        let note = |(certified, sites): (OrderedName, BTreeSet<&str>)| {
+            format!("the certificate for {} puts {certified} into public logs", first_names(sites))
         };
         notes.extend(published.into_iter().map(note));
         notes

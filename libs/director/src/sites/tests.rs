@@ -1,5 +1,6 @@
 //! Plans for a host h1 that may define sites, beside hosts that may not.
 
+mod certificates;
 mod changes;
 mod commands;
 mod guards;
@@ -40,6 +41,8 @@ const CONFIG: &str =
 struct Cluster {
     store: Definitions,
     proxy: ProxyState,
+    /// The addresses of the proxy's endpoint.
+    endpoint: Vec<IpAddr>,
     /// Whether the host has only just started.
     is_listening: bool,
     planner: SitePlanner,
@@ -125,7 +128,7 @@ impl Cluster {
             view: Arc::default(),
             catalogue: Arc::new(Catalogue::new(&reports.into_values().collect::<Vec<_>>(), &[], &Catalogue::default())),
             proxy: Box::new(self.proxy.clone()),
-            endpoint: Vec::new(),
+            endpoint: self.endpoint.clone(),
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
             device_filter: None,

@@ -201,7 +201,7 @@ impl RuleChecker<'_> {
         }
         if let Some(cors) = &self.rule.cors
             && cors.credentials
-            && cors.origins.iter().any(|origin| origin.0 == "*")
+            && cors.origins.iter().any(crate::cors::Origin::is_open_to_all)
         {
             self.lint(RuleViolation::CredentialsForAnyOrigin)?;
         }

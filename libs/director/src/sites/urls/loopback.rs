@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use crate::definitions::Proposal;
 use crate::sites::SiteContext;
+use crate::sites::effective::key_of_layer;
 
 const HOSTS_KEY: &str = "hosts";
 
@@ -72,7 +73,10 @@ impl LoopbackDefinitions {
             loopback.urls.contains(url).then_some(loopback.host.as_deref())
         };
 
-        let in_sets = sets.iter().filter_map(|set| host_in(DefinitionKind::SETTINGS, set));
+        let in_sets = sets.iter().filter_map(|set| {
+            let key = key_of_layer(set);
+            host_in(key.kind, &key.name)
+        });
         let hosts: BTreeSet<_> = in_sets.chain(host_in(DefinitionKind::SITE, site)).collect();
         if !hosts.is_empty() {
             return hosts;
