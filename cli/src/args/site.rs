@@ -75,7 +75,7 @@ pub(crate) struct SiteArgs {
     /// The service that gets its requests, or a URL such as `https://nas.lan:5001`; several with weights, as in shop=90,shop-next=10.
     #[arg(long, value_name = "SERVICE[:PORT][=WEIGHT]", value_delimiter = ',')]
     pub(crate) to: Vec<String>,
-    /// The hosts whose instances may serve it, with commas, or `all`; default: those with the `policy` permission, or else those that have one now.
+    /// The hosts whose instances may serve it, with commas, or `all`; default: those with the `policy` permission, or else those that have one now. For a URL on localhost, its host; default: this one.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
     #[command(flatten)]

@@ -134,6 +134,7 @@ impl ClusterPolicyRequests {
         self.check_right()?;
 
         let changes = ChangeSet {
+            named_keys: None,
             changes: vec![DefinitionChange { key: stored::key(), base: BaseVersion::Any, text: Some(text) }],
             trial_ms: confirm_s.map(|seconds| u64::from(seconds) * 1000),
             source: ChangeSource::Command,

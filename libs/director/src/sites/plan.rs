@@ -384,7 +384,9 @@ impl SitesPlan {
                         Some(key) if key.kind == DefinitionKind::SETTINGS => {
                             (format!("the set {}", key.name), format!("site settings set {}", key.name))
                         }
-                        Some(key) if key.kind == DefinitionKind::SITE => (title(&key), format!("site set '{}'", key.name)),
+                        Some(key) if key.kind == DefinitionKind::SITE => {
+                            (title(&key), format!("site set '{}'", key.name))
+                        }
                         Some(key) => (title(&key), format!("site allow '{}'", key.name)),
                         None => ("the site".to_owned(), format!("site set '{name}'")),
                     };

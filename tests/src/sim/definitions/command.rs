@@ -175,6 +175,7 @@ impl Intent {
     /// Returns its edits, unless it ends trials. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
     fn edits(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> Vec<DefinitionEdit> {
         let proposal = |base: &Definitions| Proposal {
+            named_keys: None,
             current: base.clone(),
             changes: BTreeMap::new(),
             trial_ms: None,

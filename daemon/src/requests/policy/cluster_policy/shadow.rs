@@ -104,6 +104,7 @@ impl ClusterPolicyRequests {
         self.check_base(current)?;
 
         let changes = ChangeSet {
+            named_keys: None,
             changes: vec![DefinitionChange { key: stored::key(), base: BaseVersion::Any, text: Some(text.to_owned()) }],
             trial_ms: confirm_s.map(|seconds| u64::from(seconds) * 1000),
             source: ChangeSource::Command,
