@@ -27,6 +27,7 @@ use self::layer::RuleLayer;
 pub use self::outer::OuterGuards;
 pub use self::recipe::{
     BaseDefinition, ClaimedPart, INHERIT_KEY, RetainedGuards, SETTINGS_KEY, SettingSets, SiteRecipe, is_guard,
+    restricts,
 };
 pub use self::rules::RuleProvenance;
 use self::rules::{NameGuards, RuleComposer};

@@ -1,6 +1,6 @@
 //! Composes a site from its *recipe* (definition, container labels and shared settings), and finds the instances of its targets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
@@ -87,10 +87,13 @@ fn serving_definitions<'a>(
 }
 
 /// The instances whose containers have labels that would guard them behind another proxy, by service.
-struct ForeignGuards<'a>(BTreeMap<&'a str, Vec<(&'a ServiceMember, ForeignGuard)>>);
+struct ForeignGuards<'a> {
+    by_service: BTreeMap<&'a str, Vec<(&'a ServiceMember, ForeignGuard)>>,
+    definers: BTreeSet<&'a str>,
+}
 
 impl<'a> ForeignGuards<'a> {
-    fn new(here: &SiteContext<'a>) -> Self {
+    fn new(here: &'a SiteContext<'a>) -> Self {
         let mut by_service: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for member in here.catalogue.services.values().flat_map(|service| &service.members) {
             for (key, needs) in [(FOREIGN_GUARDS_META, Protection::Guarded), (FOREIGN_LIMITS_META, Protection::Limited)]
@@ -103,7 +106,7 @@ impl<'a> ForeignGuards<'a> {
                 }
             }
         }
-        Self(by_service)
+        Self { by_service, definers: here.definer_names() }
     }
 
     /// The strictest guard for each target of a site. Only instances that would get its requests count, so no other host can close it.
@@ -114,18 +117,17 @@ impl<'a> ForeignGuards<'a> {
         here: &SiteContext<'_>,
     ) -> BTreeMap<RuleTarget, ForeignGuard> {
         let mut found = BTreeMap::new();
-        if self.0.is_empty() {
+        if self.by_service.is_empty() {
             return found;
         }
         let mut add = |target: RuleTarget, serves: &dyn Fn(&ServiceMember) -> bool| {
-            let instances = self.0.get(target.service.as_str()).into_iter().flatten();
+            let instances = self.by_service.get(target.service.as_str()).into_iter().flatten();
             let strictest = instances.filter(|(member, _)| serves(member)).map(|(_, guard)| guard).max();
             found.extend(strictest.map(|guard| (target, guard.clone())));
         };
 
-        let definers = here.definer_names();
         let hosts = &definition.settings.hosts;
-        let scope = TrustScope { hosts, definers: &definers, withheld: &here.view.withheld, claim: None };
+        let scope = TrustScope { hosts, definers: &self.definers, withheld: &here.view.withheld, claim: None };
         for target in &definition.targets {
             add(target.clone(), &|member| scope.trusts(&member.node));
         }

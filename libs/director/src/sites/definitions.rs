@@ -70,7 +70,7 @@ impl SiteOutline {
         let ParsedSite { base, site } = parsed;
         let mut outer_guards = None;
         if key.kind == DefinitionKind::DELEGATION || key.name.starts_with('*') {
-            outer_guards = Some(Arc::new(OuterGuards::of(title(key), &base)?));
+            outer_guards = Some(Arc::new(base.outer_guards(title(key))?));
         }
         Ok(Self { base, outer_guards, ..Self::of(text, site) })
     }

@@ -99,17 +99,22 @@ impl<'a> DefinitionTexts<'a> {
         keys.find(|key| self.text(key).is_some())
     }
 
-    /// The site that a definition makes of a name.
+    /// The site that a definition makes of a name, unless a fault closes any of its paths.
     pub(super) fn site(&self, name: &str, key: &DefinitionId) -> Option<Result<Site, ClosedReason>> {
+        self.composed(name, key).map(|(site, fault)| fault.map_or(Ok(site), Err))
+    }
+
+    /// The same site with its closed paths, and the first such fault.
+    pub(super) fn composed(&self, name: &str, key: &DefinitionId) -> Option<(Site, Option<ClosedReason>)> {
         let base = self.base(name, key)?;
         let name = if key.kind == DefinitionKind::DELEGATION { "claimed" } else { &key.name };
         if !base.needs_composing() {
-            return Site::parse(name, &base.text).ok().map(Ok);
+            return Some((Site::parse(name, &base.text).ok()?, None));
         }
 
         let composed = compose(&SiteRecipe::new(name, base, Vec::new(), &self.sets));
         let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(ClosedReason::is_fault);
-        Some(fault.map_or(Ok(composed.site), Err))
+        Some((composed.site, fault))
     }
 
     fn guards_of(&self, key: &DefinitionId) -> Option<Arc<OuterGuards>> {
@@ -119,7 +124,7 @@ impl<'a> DefinitionTexts<'a> {
                 DefinitionKind::DELEGATION => ParsedSite::parse_delegation(text),
                 _ => ParsedSite::parse(&key.name, text),
             };
-            OuterGuards::of(title(key), &parsed.ok()?.base).ok().map(Arc::new)
+            parsed.ok()?.base.outer_guards(title(key)).ok().map(Arc::new)
         };
         self.outer.borrow_mut().entry(key.clone()).or_insert_with(read).clone()
     }

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use overlay_routes::admission::NameScope;
 use overlay_routes::compose::{RetainedGuards, is_guard};
-use overlay_routes::names::HostNameMap;
+use overlay_routes::names::{HostNameMap, is_below};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::gossip::sites::SitesEntryKind;
 use overlay_wire::service::claim::ClaimOptions;
@@ -134,8 +135,10 @@ impl KeptGuards {
             guards.retain(|guard| guard.options != ClaimOptions::default() || owners.needs_its_delegation(name));
             !guards.is_empty()
         });
+        let domain = &here.config.dns.domain.trim_end_matches('.').to_ascii_lowercase();
         for (name, guards) in &self.0 {
-            add_to_claims(name, guards, claims, &owners);
+            let scope = if is_below(name, domain) { NameScope::Inner } else { NameScope::Outer };
+            add_to_claims((name, scope), guards, claims, &owners);
         }
         claims.lacks_capacity_for_guards = capacity == 0;
         claims.unpublished_guards = self.unpublished();
@@ -173,7 +176,12 @@ fn by_owner<'a>(services: &ClaimsByService<'a>) -> BTreeMap<[&'a str; 3], Vec<&'
 }
 
 /// Adds a name's guards to whatever serves it now.
-fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owners: &DefinitionsByName<'_>) {
+fn add_to_claims(
+    (name, scope): (&str, NameScope),
+    guards: &[KeptGuard],
+    claims: &mut SiteClaims,
+    owners: &DefinitionsByName<'_>,
+) {
     let mut left_behind: Vec<&KeptGuard> = guards.iter().filter(|guard| !guard.is_in_use).collect();
 
     let (retained, owner) = if let Some((pattern, delegation)) = owners.delegation(name) {
@@ -203,7 +211,7 @@ fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owne
     };
 
     if !left_behind.is_empty() {
-        let info = kept_export::describe(name, &left_behind, &retained, owner, owners.definitions);
+        let info = kept_export::describe((name, scope), &left_behind, &retained, owner, owners.definitions);
         claims.left_behind.insert(name.to_owned(), info);
     }
     claims.kept_guards.insert(name.to_owned(), retained);

@@ -2,15 +2,17 @@
 //!
 //! A name keeps its own site, or gets a copy of the wildcard that has it now. A set of its own holds the guards.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use overlay_control::api::{KeptGuardInfo, SiteDefinition};
 use overlay_control::first_names;
+use overlay_routes::admission::NameScope;
 use overlay_routes::closed::{NOBODY, items};
 use overlay_routes::compose::{RetainedGuards, SETTINGS_KEY};
 use overlay_routes::site::{self, KeyTable};
 use overlay_wire::gossip::sites::SitesEntryKind;
-use overlay_wire::service::claim::ClaimOptions;
+use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::visitor::VisitorEntry;
 use serde_json::{Value, json};
 
@@ -19,7 +21,7 @@ use super::kept_guards::KeptGuard;
 
 /// Describes the guards that a name keeps. `retained` has those that do not depend on a claim of their path.
 pub(super) fn describe(
-    name: &str,
+    (name, scope): (&str, NameScope),
     guards: &[&KeptGuard],
     retained: &RetainedGuards,
     (subject, owner): (SitesEntryKind, &SiteOutline),
@@ -28,17 +30,38 @@ pub(super) fn describe(
     let mut sets = retained.everywhere.settings.clone();
     sets.extend(retained.name_sets.iter().cloned());
     let mut own = name_keys(&retained.everywhere);
-    let mut rules: Vec<Value> =
-        retained.paths.iter().map(|(path, list)| json!({ "path": path, "visitors": written(list) })).collect();
 
-    // Under a delegation, a guard stays on its path. A definition cannot name a set for one path, so the set's guards are copied.
+    // Under a delegation, a guard stays on its path.
+    let mut by_path: BTreeMap<&str, ClaimOptions> = BTreeMap::new();
+    for (path, list) in &retained.paths {
+        let options = ClaimOptions { visitors: Some(list.clone()), ..ClaimOptions::default() };
+        by_path.entry(path).or_default().add_guards(&options);
+    }
     for guard in guards.iter().filter(|_| subject == SitesEntryKind::Delegation) {
         if guard.path.is_empty() {
             sets.extend(guard.options.settings.iter().cloned());
         } else {
-            rules.push(path_rule(guard, definitions, &mut own).into());
+            by_path.entry(&guard.path).or_default().add_guards(&guard.options);
         }
     }
+
+    // Only one rule of a set wins, so each gets the lists of the paths around it.
+    let mut rules: Vec<Value> = Vec::new();
+    for (path, options) in &by_path {
+        let mut options = options.clone();
+        for (_, wider) in by_path.iter().filter(|(wider, _)| is_within(path, wider)) {
+            options.add_guards(&ClaimOptions { visitors: wider.visitors.clone(), ..ClaimOptions::default() });
+        }
+        rules.push(path_rule(path, &options, definitions, &mut own).into());
+    }
+
+    // A label's list may only narrow a site, which makes some names private. An administrator's would open them.
+    let has_list = own.contains_key("visitors") || !rules.is_empty() || !sets.is_empty();
+    let is_private = match definitions.composed.get(name) {
+        Some(active) => active.settings.private,
+        None => owner.settings.visitors.is_empty() && (scope == NameScope::Inner || !owner.sources.is_empty()),
+    };
+    own.extend((has_list && is_private).then(|| ("private".to_owned(), true.into())));
     own.extend((!rules.is_empty()).then(|| ("rule".to_owned(), rules.into())));
 
     let mut exported = Vec::new();
@@ -70,12 +93,13 @@ fn name_keys(options: &ClaimOptions) -> KeyTable {
     keys
 }
 
-/// The rule that guards a path as its label did. Guards that one rule cannot hold close the path.
-fn path_rule(guard: &KeptGuard, definitions: &SiteDefinitions, set: &mut KeyTable) -> KeyTable {
-    let mut rule = name_keys(&guard.options);
+/// The rule that guards a path as its labels did. A definition cannot name a set for one path, so the set's guards are copied.
+/// Guards that one rule cannot hold close the path.
+fn path_rule(path: &str, options: &ClaimOptions, definitions: &SiteDefinitions, set: &mut KeyTable) -> KeyTable {
+    let mut rule = name_keys(options);
     let mut is_closed = rule.remove("private").is_some();
 
-    for name in &guard.options.settings {
+    for name in &options.settings {
         let Some(Ok(named)) = definitions.sets.get(name) else {
             is_closed = true;
             continue;
@@ -93,7 +117,7 @@ fn path_rule(guard: &KeptGuard, definitions: &SiteDefinitions, set: &mut KeyTabl
     if is_closed {
         rule = KeyTable::from_iter([("respond".to_owned(), json!(403))]);
     }
-    rule.insert("path".to_owned(), json!(guard.path));
+    rule.insert("path".to_owned(), json!(path));
     rule
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use overlay_control::api::NamedKeys;
 use overlay_control::{ApiError, Code, first_names};
-use overlay_routes::compose::{INHERIT_KEY, SETTINGS_KEY, is_guard};
+use overlay_routes::compose::{INHERIT_KEY, SETTINGS_KEY, restricts};
 use overlay_routes::guards::{self, LostGuard};
 use overlay_routes::{ProxyDefinition, Site, site};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
@@ -32,6 +32,9 @@ const GUARD_KEYS: [&str; 13] = [
     "client_ca",
     "min_tls",
 ];
+
+/// The description of a rule without conditions.
+const ANY_PATH: &str = "any path";
 
 /// The guards that one name, set or proxy would lose.
 struct Loss {
@@ -90,11 +93,14 @@ fn is_named(guard: &LostGuard, named: &NamedKeys) -> bool {
         "tls" | "tls.verify" => &["tls", "to"],
         "http" => &["http", "certificate"],
         // An error for every request gives way to the first destination.
-        "respond" if guard.rule.as_deref() == Some("any path") => return true,
+        "respond" if guard.rule.as_deref() == Some(ANY_PATH) => return true,
         _ => &[guard.key],
     };
-    let is_mentioned = |key: &&str| [&named.set, &named.unset, &named.in_rules].iter().any(|keys| keys.contains(*key));
-    keys.iter().any(is_mentioned)
+    // A key in a rule is about that rule's paths, and not about the whole name.
+    let is_of_path = guard.rule.as_ref().is_some_and(|rule| rule != ANY_PATH);
+    keys.iter().any(|key| {
+        named.set.contains(*key) || named.unset.contains(*key) || is_of_path && named.in_rules.contains(*key)
+    })
 }
 
 fn proxy_loss(key: &DefinitionId, before: &DefinitionTexts<'_>, after: &DefinitionTexts<'_>) -> Option<Loss> {
@@ -106,7 +112,7 @@ fn proxy_loss(key: &DefinitionId, before: &DefinitionTexts<'_>, after: &Definiti
         new.map_or_else(|| after.proxies.iter().map(|it| &it.1).collect(), |it| vec![it]);
     let is_dropped = |set: &&String| !heirs.is_empty() && heirs.iter().all(|heir| !heir.settings.contains(set));
     let mut keys = Vec::new();
-    keys.extend(old.settings.iter().filter(is_dropped).any(|set| is_guard(&after.sets, set)).then_some(SETTINGS_KEY));
+    keys.extend(old.settings.iter().filter(is_dropped).any(|set| restricts(&after.sets, set)).then_some(SETTINGS_KEY));
     keys.extend((old.acme.is_some() && new.is_some_and(|new| new.acme.is_none())).then_some("acme"));
 
     let guards = keys.into_iter().map(|key| LostGuard { key, rule: None }).collect();
@@ -171,22 +177,20 @@ fn compare(
     (before, old_key): (&DefinitionTexts<'_>, &DefinitionId),
     (after, new_key): (&DefinitionTexts<'_>, &DefinitionId),
 ) -> Option<Loss> {
-    let new: Site = after.site(name, new_key)?.ok().filter(|site| !site.targets().is_empty())?;
-    let guards = match before.site(name, old_key)? {
-        Ok(old) => guards::lost(&old, &new),
-        // A closed site tells nothing about its guards, so the sets that it names stand for them.
-        Err(_) => {
-            let kept = after.base(name, new_key)?.settings;
-            let old = before.base(name, old_key)?;
-            let is_lost = |set: &String| !old.is_outer(set) && !kept.contains(set) && is_guard(&before.sets, set);
-            old.settings
-                .iter()
-                .any(is_lost)
-                .then_some(LostGuard { key: SETTINGS_KEY, rule: None })
-                .into_iter()
-                .collect()
+    let (old, old_fault) = before.composed(name, old_key)?;
+    let (new, new_fault) = after.composed(name, new_key)?;
+    let mut guards = if new.targets().is_empty() { BTreeSet::new() } else { guards::lost(&old, &new) };
+
+    // A closed path shows no guards, but gets them back when its fault is mended. So the parts are compared too.
+    if (old_fault.is_some() || new_fault.is_some()) && (old_key == new_key || !new.targets().is_empty()) {
+        let (old, new) = (before.base(name, old_key)?, after.base(name, new_key)?);
+        let [old_own, new_own] = [&old, &new].map(|base| Site::parse("own", &base.text).ok());
+        guards.extend(guards::lost(&old_own?, &new_own?));
+
+        for layer in old.settings.difference(&new.settings).filter(|layer| restricts(&before.sets, layer)) {
+            guards.insert(LostGuard { key: if old.is_outer(layer) { INHERIT_KEY } else { SETTINGS_KEY }, rule: None });
         }
-    };
+    }
     (!guards.is_empty()).then(|| Loss { subject: name.to_owned(), guards })
 }
 

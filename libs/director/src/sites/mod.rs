@@ -21,6 +21,7 @@ mod guarding;
 mod inputs;
 mod kept_export;
 mod kept_guards;
+mod listed_names;
 mod listeners;
 mod lookups;
 mod lost_guards;

@@ -27,7 +27,7 @@ use super::findings::{self, SiteFinding};
 use super::pools::{self, SitePool, TrustScope};
 use super::proxies::PlannedProxy;
 use super::urls::{SiteUrl, UrlNeeds, UrlPools};
-use super::{SiteContext, composition, visitors};
+use super::{SiteContext, composition, listed_names};
 use crate::{ProxyRequirements, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
@@ -430,8 +430,13 @@ impl SitesPlan {
             let (info, entries) =
                 (&self.list.sites[detail.at], BTreeSet::from_iter(detail.outline.site.visitors().cloned()));
             if !entries.is_empty() {
-                let addresses =
-                    visitors::addresses(entries.into_iter().collect(), &info.proxies, &self.list, &self.facts, pool);
+                let addresses = listed_names::addresses(
+                    entries.into_iter().collect(),
+                    &info.proxies,
+                    &self.list,
+                    &self.facts,
+                    pool,
+                );
                 self.facts.listed_names.insert(info.name.clone(), addresses);
             }
         }

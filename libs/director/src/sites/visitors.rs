@@ -1,23 +1,20 @@
-//! Sites' allow-lists (`visitors`): the devices and containers on them, what the policy still denies those, and how they find the proxy.
-//!
-//! A list adds no rule to the policy. Devices reach every proxy anyway, and containers its ports on its hosts, where no private site exists.
+//! Sites' allow-lists (`visitors`): the devices and containers on them, and what the policy still denies those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ListedClients, ProxyRunState, SiteDetail, SiteList};
+use overlay_control::api::{ListedClients, SiteDetail};
 use overlay_dataplane::PacketTables;
 use overlay_routes::admission::{ClientDirectory, NameScope, PolicyDemand, SiteClient, admit};
 use overlay_routes::{Rule, Site};
-use overlay_wire::Prefix;
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::policy::{FilterAction, Selector, project};
 use overlay_wire::service::visitor::VisitorEntry;
 
 use super::devices::{self, DeviceClient};
-use super::{SiteContext, SitesPlan, container_access};
-use crate::proxy_requirements::PUBLIC_PORTS;
-use crate::{ClusterView, ListedName, ProxyRequirements};
+use super::plan::SitesPlan;
+use super::{SiteContext, container_access};
+use crate::ClusterView;
 
 /// The devices and containers that lists can name.
 struct KnownVisitors<'a> {
@@ -167,33 +164,4 @@ pub(crate) fn admits_client(
         (Ok(_), _) => return true,
     };
     instances.iter().all(|instance| judged.check(tables, *instance, proxies).is_ok())
-}
-
-/// Returns the addresses of a site that these proxies serve.
-pub(super) fn addresses(
-    visitors: Vec<VisitorEntry>,
-    proxies: &[String],
-    list: &SiteList,
-    requirements: &ProxyRequirements,
-    pool: &[Prefix],
-) -> ListedName {
-    let hosts = list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
-    let own: Vec<IpAddr> =
-        hosts.filter(|host| host.state == ProxyRunState::Running).flat_map(|host| host.addresses.clone()).collect();
-
-    let may_have_containers = visitors.iter().any(|visitor| match visitor {
-        VisitorEntry::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
-        _ => matches!(visitor, VisitorEntry::Network(_) | VisitorEntry::Project(..)),
-    });
-    let listeners = requirements.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
-    let public = requirements.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
-    // A URL has no room for other ports. The proxy's own addresses are the last resort, since other networks need a rule for them.
-    let choices: [Vec<IpAddr>; 3] = [
-        listeners.filter(|it| it.ports == PUBLIC_PORTS).flat_map(|it| it.overlay.clone()).collect(),
-        public.flat_map(|it| it.public.addresses.clone()).collect(),
-        own.clone(),
-    ];
-    let listener_addresses = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
-
-    ListedName { visitors, proxies: own, entrances: may_have_containers.then_some(listener_addresses) }
 }

@@ -19,7 +19,7 @@ pub enum ClosedReason {
     Invalid(#[from] ValidationError),
     #[error("the rule for {0} cannot be combined with its other rules, labels and sets")]
     Entangled(String),
-    #[error("`sources` would open this inner name to clients outside the overlay, which a label may not do")]
+    #[error("a list would open this inner name to clients outside the overlay, which only its own definition may do")]
     OpensInnerName,
     #[error("`{0}` covers a whole name, and only one of its paths asks for it")]
     WholeName(&'static str),

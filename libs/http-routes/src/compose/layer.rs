@@ -16,6 +16,12 @@ use crate::values::{RuleTarget, ValidationError};
 /// The target of the rules that leave the destination to another layer.
 const PLACEHOLDER: &str = "placeholder:of-another-layer";
 
+/// The keys of a rule that keep clients out without asking who they are.
+const LISTS_AND_LIMITS: [&str; 4] = ["visitors", "sources", "deny_sources", "rate_limit"];
+pub(super) const LOGINS: [&str; 3] = ["basic_auth", "jwt", "forward_auth"];
+/// The keys that mean something only beside a login.
+pub(super) const LOGIN_OPTIONS: [&str; 2] = ["skip_login", "return_url"];
+
 /// The paths of one composed rule, apart from those that a narrower rule takes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PathRegion {
@@ -182,6 +188,18 @@ impl LayerEntry {
 
     pub(super) fn destination(&self) -> Option<&serde_json::Value> {
         DESTINATIONS.iter().find_map(|key| self.keys.get(*key))
+    }
+
+    /// Those of its keys that keep clients out.
+    pub(super) fn guard_keys(&self) -> KeyTable {
+        let mut keys = self.keys.clone();
+        keys.retain(|key, _| {
+            let key = key.as_str();
+            LISTS_AND_LIMITS.contains(&key)
+                || LOGINS.contains(&key)
+                || self.rule.authenticates() && LOGIN_OPTIONS.contains(&key)
+        });
+        keys
     }
 
     pub(super) fn forwards(&self) -> bool {

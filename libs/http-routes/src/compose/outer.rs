@@ -8,9 +8,8 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::closed_reason::ClosedReason;
-use super::layer::{LayerEntry, PathRegion, RuleLayer};
+use super::layer::{LOGIN_OPTIONS, LOGINS, LayerEntry, PathRegion, RuleLayer};
 use super::merge::{self, KeyRole};
-use super::recipe::BaseDefinition;
 use super::set::SettingSet;
 use crate::matching::describe;
 use crate::site::{self, KeyTable};
@@ -18,11 +17,6 @@ use crate::values::ValidationError;
 
 /// The keys of a whole name that carry over.
 const NAME_GUARDS: [&str; 5] = ["private", "visitors", "client_ca", "min_tls", "rate_limit"];
-/// The keys of a rule that do.
-const RULE_GUARDS: [&str; 7] =
-    ["visitors", "sources", "deny_sources", "rate_limit", "basic_auth", "jwt", "forward_auth"];
-/// The keys that do so together with a login.
-const LOGIN_OPTIONS: [&str; 2] = ["skip_login", "return_url"];
 
 /// The guards of one definition, as the definitions within its names get them.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,14 +45,11 @@ struct ConditionalGuard {
 }
 
 impl OuterGuards {
-    /// Extracts the guards of a definition.
-    ///
-    /// # Errors
-    /// When the definition is not valid.
-    pub fn of(title: String, base: &BaseDefinition) -> Result<Self, ValidationError> {
-        let mut table = site::table(&base.text)?;
+    /// Extracts the guards from a definition's keys for proxies.
+    pub(super) fn of(title: String, text: &str) -> Result<Self, ValidationError> {
+        let mut table = site::table(text)?;
         let layer = RuleLayer::parse("", table.clone())?;
-        let default = guard_keys(layer.default());
+        let default = layer.default().guard_keys();
 
         let mut rules = Vec::new();
         let mut conditional = Vec::new();
@@ -71,8 +62,10 @@ impl OuterGuards {
 
             // A conditional exemption is dropped, which only makes the guard stricter.
             let anyway = carried_keys(layer.winner(&entry.region), &layer);
+            let exempts_fewer = anyway.get("skip_login").is_some_and(|ranges| keys.get("skip_login") != Some(ranges));
             keys.retain(|key, value| {
-                anyway.get(key) != Some(value) && merge::role(key) == KeyRole::Guard || key == "respond"
+                let is_new = anyway.get(key) != Some(value) || exempts_fewer && LOGINS.contains(&key.as_str());
+                is_new && merge::role(key) == KeyRole::Guard || key == "respond"
             });
             if keys.keys().any(|key| !LOGIN_OPTIONS.contains(&key.as_str())) {
                 keys.remove("skip_login");
@@ -101,11 +94,11 @@ impl OuterGuards {
         let is_uniform = layer.entries.iter().all(|entry| entry.keys.get("skip_login") == skip_login);
         Ok(Self {
             title,
-            stands_alone: base.stands_alone,
+            stands_alone: false,
             proxies: settings.proxies.clone(),
             layer: guards,
             conditional,
-            settings: base.settings.clone(),
+            settings: BTreeSet::new(),
             skip_login: skip_login.filter(|_| is_uniform).cloned(),
         })
     }
@@ -165,18 +158,9 @@ pub(super) fn adopt_conditional_guards(table: &mut KeyTable, outer: &[Arc<OuterG
     Ok(())
 }
 
-/// The guards among a rule's keys.
-pub(super) fn guard_keys(entry: &LayerEntry) -> KeyTable {
-    let mut keys = entry.keys.clone();
-    keys.retain(|key, _| {
-        RULE_GUARDS.contains(&key.as_str()) || entry.rule.authenticates() && LOGIN_OPTIONS.contains(&key.as_str())
-    });
-    keys
-}
-
 /// The keys of a rule that hold for other definitions.
 fn carried_keys(entry: &LayerEntry, layer: &RuleLayer) -> KeyTable {
-    let mut keys = guard_keys(entry);
+    let mut keys = entry.guard_keys();
     if entry.is_default {
         return keys;
     }
@@ -194,12 +178,14 @@ fn carried_keys(entry: &LayerEntry, layer: &RuleLayer) -> KeyTable {
     } else if entry.rule.responds_with_error() && !takes_everything {
         keys.insert("respond".to_owned(), entry.keys["respond"].clone());
     } else if entry.destination() != layer.default().destination() {
-        // Its exemptions are meant for its own destination.
+        // Its exemptions are meant for its own destination. A login or a list of its own stays where the two cannot both hold.
         keys.remove("skip_login");
-        for (key, value) in guard_keys(layer.default()) {
-            if merge::insert(&mut keys, &key, &value).is_err() {
-                keys.insert(key, value);
-            }
+        let mut default = layer.default().guard_keys();
+        if entry.rule.authenticates() {
+            default.retain(|key, _| !LOGINS.contains(&key.as_str()) && !LOGIN_OPTIONS.contains(&key.as_str()));
+        }
+        for (key, value) in default {
+            merge::insert(&mut keys, &key, &value).ok();
         }
     }
     keys

@@ -42,6 +42,8 @@ pub struct BaseDefinition {
     pub stands_alone: bool,
     /// The definitions around it that have guards.
     pub outer: Vec<Arc<OuterGuards>>,
+    /// Those of `settings` that it names itself, if others have been added.
+    own_settings: BTreeSet<String>,
     /// Those of `settings` that come from around it, each with the clients that may skip its login.
     inherited: BTreeMap<String, Option<Value>>,
 }
@@ -78,6 +80,17 @@ impl BaseDefinition {
         Ok(Self { text: site::text(table), settings, stands_alone: inherits == Some(false), ..Self::default() })
     }
 
+    /// The guards that it imposes on the definitions within its names, where they appear under `title`.
+    ///
+    /// # Errors
+    /// When it is not valid.
+    pub fn outer_guards(&self, title: String) -> Result<OuterGuards, ValidationError> {
+        let mut guards = OuterGuards::of(title, &self.text)?;
+        guards.stands_alone = self.stands_alone;
+        guards.settings.clone_from(&self.settings);
+        Ok(guards)
+    }
+
     /// Adds the guards around it: the sets of the proxies that serve it, and the definitions in `outer`.
     #[must_use]
     pub fn surrounded_by<'a>(
@@ -110,6 +123,7 @@ impl BaseDefinition {
                 self.inherit(guards, all);
             }
         }
+        self.own_settings = self.settings.clone();
         self.settings.extend(self.inherited.keys().cloned());
 
         // `sources` and `visitors` open an inner name to outside clients, and those from around it are meant to restrict.
@@ -122,7 +136,7 @@ impl BaseDefinition {
     }
 
     fn inherit(&mut self, guards: Arc<OuterGuards>, all: &SettingSets) {
-        let sets: Vec<&String> = guards.settings.iter().filter(|set| is_guard(all, set)).collect();
+        let sets: Vec<&String> = guards.settings.iter().filter(|set| restricts(all, set)).collect();
         if sets.is_empty() && !guards.has_own_guards() {
             return;
         }
@@ -150,13 +164,18 @@ impl BaseDefinition {
         self.inherited.get(set).map(Option::as_ref)
     }
 
+    /// Whether it names a set itself that it also gets from around it.
+    pub(super) fn repeats(&self, set: &str) -> bool {
+        self.own_settings.contains(set)
+    }
+
     /// Whether a name in `settings` stands for a definition around it, and not for a set.
     #[must_use]
     pub fn is_outer(&self, name: &str) -> bool {
         self.outer.iter().any(|guards| guards.title == name)
     }
 
-    /// Whether only a definition around it has brought in a layer.
+    /// Whether a definition around it has brought in a layer.
     pub(super) fn is_from_outer(&self, name: &str) -> bool {
         self.outer.iter().any(|guards| guards.title == name || guards.settings.contains(name))
     }
@@ -166,6 +185,12 @@ impl BaseDefinition {
 #[must_use]
 pub fn is_guard(all: &SettingSets, set: &str) -> bool {
     !matches!(all.get(set), Some(Ok(set)) if !set.is_guard())
+}
+
+/// The same, or whether it has a rate limit or a lowest version of TLS.
+#[must_use]
+pub fn restricts(all: &SettingSets, set: &str) -> bool {
+    is_guard(all, set) || matches!(all.get(set), Some(Ok(set)) if set.has_limits())
 }
 
 /// The guards of labels that have no part in a site any more.
@@ -266,7 +291,12 @@ impl SiteRecipe {
             || self.is_for_whole_name(|options| options.settings.contains(set))
     }
 
-    /// The usable sets of which that is so.
+    /// Whether a label names a set for a part, or has left it on the name.
+    pub(super) fn is_named_by_label(&self, set: &str, part: Option<&ClaimedPart>) -> bool {
+        self.retained.everywhere.settings.contains(set) || part.is_some_and(|part| part.options.settings.contains(set))
+    }
+
+    /// The usable sets that cover the whole name.
     pub(super) fn name_sets(&self) -> impl Iterator<Item = (&String, &SettingSet)> {
         self.usable_sets().filter(|(name, _)| self.covers_name(name))
     }

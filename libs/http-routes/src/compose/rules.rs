@@ -13,7 +13,7 @@ use super::closed_reason::ClosedReason;
 use super::layer::{LayerEntry, PathRegion, RuleLayer};
 use super::merge::{self, KeyRole};
 use super::recipe::{ClaimedPart, SiteRecipe};
-use crate::closed::{NOBODY, refusing_keys};
+use crate::closed::refusing_keys;
 use crate::forwarded::{USER, is_alike};
 use crate::matching::describe;
 use crate::rule::Rule;
@@ -62,6 +62,12 @@ struct LayerChoice<'a> {
     is_outer: bool,
     /// The clients that may skip its login, unless it names some itself.
     exemption: Option<&'a Value>,
+}
+
+impl LayerChoice<'_> {
+    fn has_visitors(&self) -> bool {
+        !self.entry.rule.visitors.is_empty() || !self.layer.site.settings.visitors.is_empty()
+    }
 }
 
 impl RuleCell<'_> {
@@ -262,10 +268,7 @@ impl<'a> RuleComposer<'a> {
 
         // A list spares a device the access that it needs to get past `sources`. Only the definition with those `sources` may grant that.
         let own = || choices.iter().filter(|choice| !choice.is_outer);
-        let has_list = |choice: &LayerChoice<'_>| {
-            !choice.is_by_label
-                && (!choice.entry.rule.visitors.is_empty() || !choice.layer.site.settings.visitors.is_empty())
-        };
+        let has_list = |choice: &LayerChoice<'_>| !choice.is_by_label && choice.has_visitors();
         if self.name.is_private || own().any(has_list) || own().all(|choice| choice.entry.rule.sources.is_empty()) {
             return Ok(());
         }
@@ -273,7 +276,10 @@ impl<'a> RuleComposer<'a> {
         let mut list = keys.get("visitors").map_or(Ok(self.name.visitors.clone()), |list| read(list.clone()))?;
         if list.iter().any(VisitorEntry::is_about_devices) {
             list.retain(|entry| !entry.is_about_devices());
-            keys.insert("visitors".to_owned(), if list.is_empty() { json!(NOBODY) } else { json!(list) });
+            if list.is_empty() {
+                return Err(ClosedReason::Conflict("visitors".to_owned()));
+            }
+            keys.insert("visitors".to_owned(), json!(list));
         }
         Ok(())
     }
@@ -304,13 +310,23 @@ impl<'a> RuleComposer<'a> {
             // The pages of a login lie outside the path that it guards.
             let has_page = entry.forwards() || entry.blocks() && part.is_none();
             if named.contains(name) || has_page && !entry.region.path().is_empty() {
-                choices.push(LayerChoice {
+                let own = LayerChoice {
                     layer: &set.layer,
                     entry,
                     is_by_label: !base.settings.contains(name),
-                    is_outer: base.is_from_outer(name),
-                    exemption: base.inherited_exemption(name).unwrap_or(cell.entry.keys.get("skip_login")),
-                });
+                    is_outer: false,
+                    exemption: cell.entry.keys.get("skip_login"),
+                };
+                let Some(exemption) = base.inherited_exemption(name) else {
+                    choices.push(own);
+                    continue;
+                };
+
+                // A set that is named twice counts twice, so the exemptions of one definition do not hold for the other.
+                choices.push(LayerChoice { is_outer: base.is_from_outer(name), exemption, ..own });
+                if base.repeats(name) || self.recipe.is_named_by_label(name, part) {
+                    choices.push(LayerChoice { is_by_label: !base.repeats(name), ..own });
+                }
             }
         }
         Ok(choices)
@@ -334,6 +350,17 @@ impl<'a> RuleComposer<'a> {
     fn check_inner_name(&self, choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
         let mut with_sources = choices.iter().filter(|choice| choice.entry.rule.lists_clients()).peekable();
         if self.recipe.is_inner && with_sources.peek().is_some() && with_sources.all(|choice| choice.is_by_label) {
+            return Err(ClosedReason::OpensInnerName);
+        }
+
+        // Another rule may have opened the name, so that it is not private. A list from around it must not open this one too.
+        let mut lists =
+            choices.iter().filter(|it| !it.is_by_label && (it.has_visitors() || it.entry.rule.lists_clients()));
+        if self.recipe.is_inner
+            && !self.name.is_private
+            && lists.clone().next().is_some()
+            && lists.all(|it| it.is_outer)
+        {
             return Err(ClosedReason::OpensInnerName);
         }
         Ok(())

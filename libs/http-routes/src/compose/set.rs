@@ -111,12 +111,17 @@ impl SettingSet {
         crate::guards::has_any(&self.layer.site)
     }
 
+    pub(super) fn has_limits(&self) -> bool {
+        let Site { settings, rules, .. } = &self.layer.site;
+        settings.min_tls.is_some() || !self.limits.is_empty() || rules.iter().any(|rule| !rule.rate_limit.is_empty())
+    }
+
     /// Whether [`Self::guards_for_rule`] has all its guards: no rule adds one, and none is for a whole name.
     #[must_use]
     pub fn has_same_guards_everywhere(&self) -> bool {
-        let default = super::outer::guard_keys(self.layer.default());
+        let default = self.layer.default().guard_keys();
         let adds_guard = |entry: &LayerEntry| {
-            entry.blocks() || super::outer::guard_keys(entry).iter().any(|(key, value)| default.get(key) != Some(value))
+            entry.blocks() || entry.guard_keys().iter().any(|(key, value)| default.get(key) != Some(value))
         };
         let settings = &self.layer.site.settings;
         !settings.private && settings.client_ca.is_none() && !self.layer.entries.iter().any(adds_guard)
@@ -142,7 +147,7 @@ impl SettingSet {
     /// Its guards as the keys of one rule, without the exemptions of its own rules.
     #[must_use]
     pub fn guards_for_rule(&self) -> KeyTable {
-        let mut keys = super::outer::guard_keys(self.layer.default());
+        let mut keys = self.layer.default().guard_keys();
         keys.extend(self.visitors().map(|list| ("visitors".to_owned(), json!(list))));
         keys
     }

@@ -119,6 +119,11 @@ fn command_that_would_lose_a_guard_is_refused_until_it_names_it() {
         (vec![command(Verb::Add, Site, "a.test", login())], command(Verb::Add, Site, "a.test", none()), "basic_auth"),
         (vec![], command(Verb::Add, Settings, "lan", none()), "sources"),
         (
+            vec![command(Verb::Add, Site, "a.test", json!({ "sources": "10.0.0.0/8" }))],
+            command(Verb::Add, Site, "a.test", admin.clone()),
+            "sources",
+        ),
+        (
             vec![command(Verb::Set, Proxy, "edge", json!({ "settings": "lan" }))],
             command(Verb::Add, Proxy, "edge", none()),
             "settings",

@@ -108,3 +108,48 @@ fn guard_that_cannot_be_combined_is_refused_with_the_way_out() {
         cluster.write(Delegation, "*.test", r#"{"hosts":"all","sources":"192.168.1.0/24"}"#, None).unwrap_err();
     assert!(refusal.next.contains("`inherit = false` in the site a.test"), "{refusal:?}");
 }
+
+#[test]
+fn exemption_of_a_wildcard_does_not_skip_a_login_that_the_site_names_itself() {
+    let mut cluster = with(&[
+        (Settings, "login", PASSWORD),
+        (Site, "*.test", r#""settings":"login","skip_login":"192.168.1.0/24""#),
+        (Site, "vault.test", r#""settings":"login""#),
+        (Site, "nas.test", ""),
+    ]);
+    assert_eq!(["vault.test", "nas.test"].map(|name| cluster.answer(name, "/", LAN)), [Refused, Passes]);
+}
+
+#[test]
+fn conditional_rule_that_ends_an_exemption_carries_over() {
+    let keys = format!(r#"{PASSWORD},"skip_login":"192.168.1.0/24","rule":[{{"regex":"/a.*","skip_login":false}}]"#);
+    let mut cluster = with(&[(Site, "*.test", &keys), (Site, "nas.test", "")]);
+    assert_eq!(["/", "/admin"].map(|path| cluster.answer("nas.test", path, LAN)), [Passes, Refused]);
+}
+
+#[test]
+fn rule_with_another_login_keeps_it_for_the_sites_within() {
+    let login = r#""basic_auth":"bob:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=""#;
+    let keys = format!(r#"{PASSWORD},"rule":[{{"path":"/admin","to":"admin",{login}}}]"#);
+    let mut cluster = with(&[(Site, "*.test", &keys), (Site, "nas.test", "")]);
+    assert!(cluster.plan().site("nas.test").unwrap().text.contains("bob:"));
+}
+
+#[test]
+fn list_of_a_wildcard_opens_no_path_of_an_inner_name() {
+    let mut cluster = with(&[
+        (Site, "*.site.overlay.internal", r#""visitors":"192.168.1.0/24""#),
+        (Site, "app.site.overlay.internal", r#""rule":[{"path":"/hook","sources":"192.168.1.5"}]"#),
+    ]);
+    assert_eq!(["/", "/hook"].map(|path| cluster.answer("app.site.overlay.internal", path, LAN)), [Refused, Passes]);
+}
+
+#[test]
+fn limits_in_a_set_of_a_wildcard_carry_over() {
+    let mut cluster = with(&[
+        (Settings, "strict", r#""min_tls":"1.3""#),
+        (Site, "*.test", r#""settings":"strict""#),
+        (Site, "a.test", ""),
+    ]);
+    assert!(cluster.plan().site("a.test").unwrap().text.contains("min_tls"));
+}
