@@ -12,6 +12,7 @@ use overlay_tests::{Certified, Conversation, Echo, can_make_namespaces, http, is
 use overlay_wire::policy::recorded::{
     RecordedEnd, RecordedEndKind, RecordedFlow, RecordedOutcome, RecordingCoverage, RecordingData,
 };
+use overlay_wire::policy::{PolicySet, RuleFault};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -288,7 +289,7 @@ fn try_shadow_trace_and_real_packets_agree_on_random_policies() -> Result<()> {
     let address = cluster.address("h2c1")?.to_string();
     let ends = ["any", "role=h1c1", "role=h2c1", "host:h1", "net:default", &address];
     for round in 0..5 {
-        let rule = |_| {
+        let mut rule = || {
             format!(
                 "{} {} from {} to {}\n",
                 pick(&["allow", "reject"]),
@@ -297,7 +298,14 @@ fn try_shadow_trace_and_real_packets_agree_on_random_policies() -> Result<()> {
                 pick(&ends)
             )
         };
-        let rules = String::from_iter((0..4).map(rule));
+        let mut rules = String::new();
+        while rules.lines().count() < 4 {
+            // A `reject` that an earlier `allow` covers is not accepted.
+            let longer = format!("{rules}{}", rule());
+            if RuleFault::find_all(&longer.parse::<PolicySet>()?.rules).is_empty() {
+                rules = longer;
+            }
+        }
         println!("{rules}");
         let tried = listed(&with_file(cluster, "try", &rules)?);
         world.start_shadow(&rules)?;
