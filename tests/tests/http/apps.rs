@@ -50,7 +50,7 @@ fn webdav_clients_edit_files_on_apache() -> Result<()> {
     cluster.serve(8080, "sh", &["apache.sh"])?;
     cluster.publish("dav", 8080, "")?;
     cluster.publish("compressed", 8080, "compress = true")?;
-    cluster.publish("private", 8080, BASIC_AUTH)?;
+    cluster.publish_with_login("private", 8080, BASIC_AUTH)?;
 
     cluster.check(&python, "test_webdav", &Way::ALL)
 }
@@ -63,7 +63,7 @@ fn git_clones_the_commit_that_it_has_pushed() -> Result<()> {
 
     cluster.serve(8080, "sh", &["apache.sh"])?;
     cluster.publish("git", 8080, "")?;
-    cluster.publish("private", 8080, BASIC_AUTH)?;
+    cluster.publish_with_login("private", 8080, BASIC_AUTH)?;
 
     cluster.check(&python, "test_git", &Way::ALL)
 }
@@ -106,7 +106,7 @@ fn early_and_unusual_responses_reach_curl_and_requests() -> Result<()> {
     let http1 = "protocol = 'http1'";
     cluster.serve(8080, "nginx", &["-e", "stderr", "-p", ".", "-c", "nginx.conf"])?;
     cluster.publish("nginx", 8080, http1)?;
-    cluster.publish("private", 8080, &format!("{http1}\n{BASIC_AUTH}"))?;
+    cluster.publish_with_login("private", 8080, BASIC_AUTH)?;
     cluster.publish("limited", 8080, &format!("{http1}\nmax_body = '1MB'"))?;
 
     cluster.check(&python, "test_responses", &Way::ALL)
@@ -138,7 +138,7 @@ fn oauth2_proxy_returns_to_the_deep_link_after_a_login() -> Result<()> {
         path = '/oauth2'
         to = 'oauth2-proxy'";
     cluster.serve(8000, &gunicorn, &["--bind=:8000", "echo:application"])?;
-    cluster.publish("shop", 8000, rules)?;
+    cluster.publish_with_login("shop", 8000, rules)?;
 
     cluster.check(&python, "test_login", &[Way::Site])
 }

@@ -240,9 +240,12 @@ fn container_in_several_networks_answers_and_asks_in_each_and_an_internal_one_ha
     docker.run("network disconnect left both");
     assert!(pings("both", &v4[1]) && docker.misses("both", &v4[0]));
     // The overlay is all that an internal network has. The control: the same packets of one that is not internal arrive.
-    let outside = overlay.lab.host("h2").unwrap().underlay_v4().to_string();
-    assert!(pings("both", &outside), "masqueraded to the other host's own address");
-    assert!(pings("shut", &v4[2]) && docker.misses("shut", &outside) && docker.misses("shut", &v4[1]));
+    let other_host = overlay.lab.host("h2").unwrap().underlay_v4().to_string();
+    let gateway = "192.0.2.254";
+    for beyond in [gateway, other_host.as_str()] {
+        assert!(pings("both", beyond) && docker.misses("shut", beyond), "{beyond}");
+    }
+    assert!(pings("shut", &v4[2]) && docker.misses("shut", &v4[1]));
     assert!(!docker.run("exec shut ip link").contains("eth1"), "no bridge of Docker's leads around it");
     docker.run("rm -f both shut");
     docker.run("network rm left right inside");

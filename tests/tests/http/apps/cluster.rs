@@ -87,14 +87,23 @@ impl Cluster {
 
     /// Makes a server's port a service in the mesh and a site, both with these keys. `[[rule]]` begins a rule.
     pub(super) fn publish(&mut self, name: &str, port: u16, keys: &str) -> Result<()> {
+        self.define(name, port, keys, keys)
+    }
+
+    /// The same with keys that only the site gets, because a service in the mesh takes no login.
+    pub(super) fn publish_with_login(&mut self, name: &str, port: u16, site_keys: &str) -> Result<()> {
+        self.define(name, port, site_keys, "")
+    }
+
+    fn define(&mut self, name: &str, port: u16, site_keys: &str, service_keys: &str) -> Result<()> {
         let [virtual_address, _] = self.mesh.service(name)?;
         let instance = SocketAddr::from((self.server_container().v4, port));
         let registration = Registration { id: name.to_owned(), ..Registration::new(name, instance.ip(), port) };
         self.mesh.register("h2", registration)?;
 
         let site = format!("{name}.{DOMAIN}");
-        let site_table = table(&format!("site.'{site}'"), &format!("to = '{name}'\nhosts = ['h2']\n{keys}"));
-        let service_table = table(&format!("service.{name}"), keys);
+        let site_table = table(&format!("site.'{site}'"), &format!("to = '{name}'\nhosts = ['h2']\n{site_keys}"));
+        let service_table = table(&format!("service.{name}"), service_keys);
         self.mesh.apply(&format!("{site_table}{service_table}"))?;
 
         wait_for(&format!("the proxy to have {site}"), MAX_WAIT, || {

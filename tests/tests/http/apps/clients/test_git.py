@@ -24,7 +24,7 @@ class Repository(unittest.TestCase):
     def test_pushed_commit_is_cloned(self) -> None:
         self.push_and_clone(lab.url("git", REPOSITORY), lab.WAY)
 
-    @lab.needs_proxy
+    @lab.only_site
     def test_commit_behind_basic_auth_is_cloned(self) -> None:
         url = lab.url("private", REPOSITORY).replace("://", f"://{lab.USER}:{lab.PASSWORD}@")
         self.push_and_clone(url, f"{lab.WAY}-private")

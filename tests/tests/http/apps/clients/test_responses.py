@@ -35,7 +35,7 @@ class EarlyResponses(unittest.TestCase):
                 for _ in range(TRIES):
                     self.assertEqual(curl(version, "--write-out", "%{http_code}", *upload), str(status))
 
-    @lab.needs_proxy
+    @lab.only_site
     def test_upload_without_a_password_gets_401(self) -> None:
         for size_bytes in [100_000, lab.MIB]:
             self.assert_uploads_get(401, lab.url("private"), size_bytes)
@@ -47,7 +47,7 @@ class EarlyResponses(unittest.TestCase):
     def test_upload_that_the_server_refuses_gets_413(self) -> None:
         self.assert_uploads_get(413, lab.url("nginx", "/small"), 4 * lab.MIB)
 
-    @lab.needs_proxy
+    @lab.only_site
     def test_request_with_the_password_works_after_a_401(self) -> None:
         credentials = base64.b64encode(f"{lab.USER}:{lab.PASSWORD}".encode()).decode()
 

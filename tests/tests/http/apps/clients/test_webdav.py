@@ -51,7 +51,7 @@ class Files(unittest.TestCase):
         self.assertEqual(request("PUT", url, data="edited", headers=condition).status_code, 204)
         self.assertEqual(request("PUT", url, data="stale", headers=condition).status_code, 412)
 
-    @lab.needs_proxy
+    @lab.only_site
     def test_wget_uploads_behind_basic_auth(self) -> None:
         lab.write_random("sent", 20 * lab.MIB)
 
