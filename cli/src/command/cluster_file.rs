@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use self::submission::{
     AcceptedFile, ActiveDefinitions, DefinitionEffect, FileSubmission, PruneScope, SubmitMode, SubmitOutcome,
 };
-use super::{Context, definition, mesh, site};
+use super::{Context, definition, mesh};
 use crate::args::{ApplyArgs, DiffArgs};
 use crate::difference;
 use crate::output::{CliError, CliResult, Output};
@@ -30,7 +30,7 @@ const DIFFERENT: u8 = 1;
 
 pub(super) fn export(context: &mut Context<'_>) -> CliResult {
     let ActiveDefinitions { mut definitions, on_trial, rights, mut notes, .. } = ActiveDefinitions::read(context)?;
-    notes.extend(site::add_kept_guards(context, &mut definitions)?);
+    notes.extend(definition::add_kept_guards(context, &mut definitions)?);
     let export = file::export_with_rights(&definitions, &on_trial, &rights);
 
     for (key, variables) in &export.secrets {

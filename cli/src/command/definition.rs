@@ -6,7 +6,7 @@ mod update;
 
 use std::path::Path;
 
-use overlay_control::api::{ApiError, Done, NamedKeys, ServiceInfo, call};
+use overlay_control::api::{ApiError, Done, KeptGuardInfo, NamedKeys, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::key_named;
 use overlay_definitions::http::{entry_key, texts};
@@ -126,6 +126,28 @@ pub(super) fn read_http(context: &mut Context<'_>, only: Option<&DefinitionId>) 
         definitions.insert(key, definition);
     }
     Ok(definitions)
+}
+
+/// Adds the guards that stopped or displaced containers have left on names, and returns a note for each name.
+pub(super) fn add_kept_guards(context: &mut Context<'_>, all: &mut DefinitionSet) -> Result<Vec<String>, CliError> {
+    // Only names under a site or a delegation can keep any.
+    if !all.keys().any(|key| matches!(key.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION)) {
+        return Ok(Vec::new());
+    }
+
+    let mut notes = Vec::new();
+    for KeptGuardInfo { name, guards, definitions } in context.call(call::site::List)?.kept_guards {
+        if !definitions.is_empty() {
+            notes.push(format!(
+                "{name} keeps {guards}; the file has that as a definition, which `apply` makes permanent"
+            ));
+        }
+        for (key, text) in texts(definitions) {
+            let kept = Definition::parse(&key, &text).map_err(|fault| usage(key.kind, fault))?;
+            all.insert(key, kept);
+        }
+    }
+    Ok(notes)
 }
 
 /// Writes the text of a definition of sites or the mesh as TOML, with its secrets.

@@ -9,9 +9,8 @@ use std::path::Path;
 use overlay_control::api::{ApiError, ChangeSource, Done, KeptGuardInfo, ProxyRunState, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
+use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
-use overlay_definitions::http::texts;
-use overlay_definitions::{Definition, DefinitionSet};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, CertificateSource, KeyTable};
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
@@ -51,7 +50,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
         SiteCommand::Rollback => changes::end_trials(context, call::site::Rollback, "rolled back"),
         SiteCommand::Export => {
             let mut definitions = definition::read_http(context, None)?;
-            for note in add_kept_guards(context, &mut definitions)? {
+            for note in definition::add_kept_guards(context, &mut definitions)? {
                 context.output.warn(&note);
             }
             let text = file::emit(&definitions);
@@ -71,28 +70,6 @@ pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
             print_site(context.output, &detail).map(|()| exit::OK)
         }
     }
-}
-
-/// Adds the guards that stopped or displaced containers have left on names, and returns a note for each name.
-pub(super) fn add_kept_guards(context: &mut Context<'_>, all: &mut DefinitionSet) -> Result<Vec<String>, CliError> {
-    // Only names under a site or a delegation can keep any.
-    if !all.keys().any(|key| matches!(key.kind, DefinitionKind::SITE | DefinitionKind::DELEGATION)) {
-        return Ok(Vec::new());
-    }
-
-    let mut notes = Vec::new();
-    for KeptGuardInfo { name, guards, definitions } in context.call(call::site::List)?.kept_guards {
-        if !definitions.is_empty() {
-            notes.push(format!(
-                "{name} keeps {guards}; the file has that as a definition, which `apply` makes permanent"
-            ));
-        }
-        for (key, text) in texts(definitions) {
-            let kept = Definition::parse(&key, &text).map_err(|fault| definition::usage(key.kind, fault))?;
-            all.insert(key, kept);
-        }
-    }
-    Ok(notes)
 }
 
 fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> CliResult {
