@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use overlay_control::api::{
     BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionFault, DefinitionInfo, DefinitionList,
-    DefinitionRequest, Request, Response, SiteDefinition,
+    DefinitionRequest, Request, Response, SiteDefinition, SiteList, SiteRequest,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionId};
@@ -54,6 +54,7 @@ impl Store {
             Request::Definition(DefinitionRequest::Prune(request)) => {
                 self.write(&request.changes).map(Response::DefinitionChanges)
             }
+            Request::Site(SiteRequest::List) => Ok(Response::Sites(SiteList::default())),
             _ => Err(error(Code::Unsupported)),
         }
     }
@@ -282,6 +283,9 @@ fn diff_exits_with_1_only_for_a_difference() {
 fn site_export_escapes_characters_that_steer_a_terminal() {
     let text = json!({ "rule": [{ "to": "a", "query": { "q": "a\u{200f}\u{202e}\u{85}b" } }] }).to_string();
     let site = SiteDefinition { subject: SitesEntryKind::Site, name: "a".to_owned(), text: Some(text) };
-    let daemon = Daemon::current(move |_| Ok(vec![Response::SiteDefinitions(vec![site.clone()])]));
+    let daemon = Daemon::current(move |request| match request {
+        Request::Site(SiteRequest::List) => Ok(vec![Response::Sites(SiteList::default())]),
+        _ => Ok(vec![Response::SiteDefinitions(vec![site.clone()])]),
+    });
     assert!(stdout(&daemon.ctl(&["site", "export"])).contains(r#""a\u200F\u202E\u0085b""#));
 }

@@ -189,7 +189,7 @@ mod tests {
         ] {
             let (meta, refused) = declared(error);
             assert!(matches!(&meta[..], [only] if only.starts_with(FOREIGN_GUARDS_META)), "{error}: {meta:?}");
-            assert!(format!("{refused:?}").contains("looks like a guard"), "{error}");
+            assert!(refused, "{error}");
         }
     }
 

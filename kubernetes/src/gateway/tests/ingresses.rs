@@ -170,7 +170,7 @@ fn password_stays_with_the_proxy_and_no_other_spelling_avoids_it() {
 }
 
 #[test]
-fn protection_by_another_controller_or_class_gets_a_warning() {
+fn protection_by_another_controller_is_refused_and_one_by_a_class_gets_a_warning() {
     let mut cluster = Cluster::new();
     cluster.put_whole(
         Kind::IngressClass,
@@ -185,7 +185,8 @@ fn protection_by_another_controller_or_class_gets_a_warning() {
     );
 
     let warnings = cluster.warnings("a/private");
-    assert!(warnings.contains("haproxy.org/auth-type") && warnings.contains("internal, overlay"), "{warnings}");
+    assert!(warnings.contains("internal, overlay"), "{warnings}");
+    assert!(cluster.refusal("a/private").is_some_and(|why| why.contains("haproxy.org/auth-type")));
 }
 
 /// The tests of `overlayctl kubernetes check` expect the same verdicts for the same file.

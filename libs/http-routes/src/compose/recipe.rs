@@ -264,18 +264,15 @@ impl SiteRecipe {
 
     /// The lists that labels have put on the whole name.
     pub(super) fn label_visitor_lists(&self) -> impl Iterator<Item = BTreeSet<VisitorEntry>> {
-        let of_parts = self.parts.iter().filter_map(|part| part.options.visitors.as_ref());
-        let of_name =
-            of_parts.filter(|list| self.is_for_whole_name(|options| options.visitors.as_ref() == Some(*list)));
-        of_name.chain(&self.retained.everywhere.visitors).cloned()
+        let of_root = self.parts.iter().filter(|part| part.path.is_empty()).flat_map(|part| &part.options.visitors);
+        of_root.chain(&self.retained.everywhere.visitors).cloned()
     }
 
     /// The lists that labels have put on single paths, themselves or by naming a set.
     pub(super) fn path_visitor_lists(&self) -> Vec<(&str, BTreeSet<VisitorEntry>)> {
         let mut lists: Vec<_> = self.retained.paths.iter().map(|(path, list)| (path.as_str(), list.clone())).collect();
         for ClaimedPart { path, options, .. } in &self.parts {
-            let own =
-                options.visitors.clone().filter(|_| !self.is_for_whole_name(|it| it.visitors == options.visitors));
+            let own = options.visitors.clone().filter(|_| !path.is_empty());
             let sets = options.settings.iter().filter(|set| !self.covers_name(set));
             let of_sets = sets.filter_map(|set| self.set(set).ok()?.visitors());
             lists.extend(own.into_iter().chain(of_sets).map(|list| (path.as_str(), list)));

@@ -47,7 +47,7 @@ fn expected_rows() -> BTreeMap<(Caller, Guard, EntryPointKind), bool> {
             // It is not barred from the port at h1's underlay address.
             (Caller::FarBarred, Way::PublishedOnSegment) => Caller::Far,
             // It could send from its second link, which has no labels.
-            (Caller::TwoNetworks, Way::Public) => Caller::OtherHost,
+            (Caller::TwoNetworks, Way::Public | Way::PublishedOnSegment) => Caller::OtherHost,
             (caller, _) => caller,
         };
         *expected.entry((case.caller, case.guard, kind)).or_default() |= Case { caller, guard, ..case }.arrives();
