@@ -138,13 +138,12 @@ pub enum DecidedBy {
 }
 
 impl DecidedBy {
-    /// Whether this is a rule, and comes before the other rule or the default.
+    /// Whether this is a rule, and comes before the other rule, the pod policy or the default.
     fn precedes(self, other: Self) -> bool {
         let (Self::Rule(rule) | Self::Labels { rule, .. }) = self else { return false };
         match other {
-            Self::Rule(later) => rule < later,
-            Self::Default(_) => true,
-            Self::Labels { .. } | Self::Gate(_) | Self::PodLabels(_) => false,
+            Self::Rule(later) | Self::Labels { rule: later, .. } => rule < later,
+            Self::Default(_) | Self::Gate(_) | Self::PodLabels(_) => true,
         }
     }
 }

@@ -95,9 +95,9 @@ fn command_that_removes_protection_says_so() -> Result<()> {
     let Some(edge) = crate::sites::edge() else { return Ok(()) };
     for (command, warning) in [
         ("site allow *.warn.test --hosts h1,h2 --set sources=10.0.0.0/8", ""),
-        ("site allow a.warn.test --hosts h3", "`sources`"),
+        ("site allow a.warn.test --hosts h3", "h1, h2 may no longer"),
         ("site allow b.warn.test --hosts h1 --set sources=10.0.0.0/8", "h2 may no longer"),
-        ("site add c.warn.test --to nobody", "takes the place of the delegation"),
+        ("site add c.warn.test --to nobody", ""),
         ("site set c.warn.test --set deny_sources=10.0.0.1 --confirm 1m", "unless you confirm it"),
         ("site rollback", "`deny_sources`"),
         ("site set c.warn.test --set sources=10.1.0.0/16", ""),

@@ -31,8 +31,7 @@ fn list_is_all_that_a_visitor_needs_and_opens_nothing_else() -> Result<()> {
 
     let list = format!(r#"visitors=["device:laptop","net:shop","{lan_address}"]"#);
     scene.ctl("h1", &format!("site add books.test --to books {PLAIN} --set {list}"))?;
-    scene
-        .ctl("h1", &format!("site add own.test --to http://localhost:81 --hosts h2 {PLAIN} --set visitors=devices"))?;
+    scene.ctl("h1", &format!("site add own.test --to http://localhost:81 {PLAIN} --set visitors=devices"))?;
     scene.ctl("h1", &format!("site add private.test --to books {PLAIN} --set private=true"))?;
     scene.ctl("h1", &format!("site add public.test --to books {PLAIN}"))?;
 
@@ -172,7 +171,7 @@ fn guard_of_a_stopped_container_and_the_local_authority_move_with_the_proxy() ->
     let outside = lab.host("h3")?.underlay_v4().to_string();
     scene.await_output("h3", "status", &["a.test keeps `private`"])?;
     await_at(&stranger, &outside, "a.test", NO_SITE)?;
-    scene.await_output("h3", "export", &["[settings.kept-a-", "private = true"])?;
+    scene.await_output("h3", "export", &[r#"[settings."kept-a-"#, "private = true"])?;
     scene.await_output("h1", "site forget a.test", &["removes protection from a.test: `private` of wiki on h2"])?;
     await_at(&stranger, &outside, "a.test", SERVED)
 }
