@@ -86,14 +86,20 @@ pub fn tables(listing: &str) -> Vec<NftTable<'_>> {
     let mut tables: Vec<NftTable<'_>> = Vec::new();
     // The chain that is being read, and how many chains without a name are open inside it.
     let (mut current, mut nested) = (None, 0_usize);
+    // The chains of a dormant table are attached to no hook.
+    let mut is_dormant = false;
     for line in listing.lines() {
         let tokens = tokens(line);
         if let ["table", family, name, "{", ..] = tokens[..] {
             tables.push(NftTable { family, name, chains: BTreeMap::new() });
-            (current, nested) = (None, 0);
+            (current, nested, is_dormant) = (None, 0, false);
             continue;
         }
         let Some(table) = tables.last_mut() else { continue };
+        if let ["flags", flags, ..] = tokens[..] {
+            is_dormant |= flags.split(',').any(|flag| flag == "dormant");
+            continue;
+        }
         if let ["chain", name, "{", ..] = tokens[..] {
             table.chains.insert(name, NftChain::default());
             current = Some(name);
@@ -106,6 +112,8 @@ pub fn tables(listing: &str) -> Vec<NftTable<'_>> {
             ["}", ..] if nested > 0 => nested -= 1,
             ["}", ..] => current = None,
             _ if nested > 0 => nested += opens,
+            ["comment", _] if chain.rules.is_empty() => {}
+            ["type", _, "hook", ..] if is_dormant => {}
             ["type", kind, "hook", hook, ..] => {
                 chain.hook = (kind == "filter").then_some(hook);
                 chain.nat_hook = (kind == "nat").then_some(hook);

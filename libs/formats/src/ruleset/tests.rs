@@ -19,6 +19,21 @@ fn listing(rules: &str) -> String {
 }
 
 #[test]
+fn comment_of_a_chain_is_no_rule_and_a_dormant_table_filters_nothing() {
+    let table = |flags: &str| {
+        format!(
+            "table inet mine {{\n{flags}\tchain fw {{\n\t\tcomment \"mine\"\n\
+             \t\ttype filter hook forward priority filter; policy accept;\n\t\tdrop comment \"all\"\n\t}}\n}}\n"
+        )
+    };
+    let listing = table("\tflags dormant\n") + &table("");
+    let [dormant, active] = &tables(&listing)[..] else { panic!("two tables") };
+    assert_eq!(dormant.chains_at("forward").count(), 0);
+    let (_, chain) = active.chains_at("forward").next().unwrap();
+    assert_eq!(chain.rules, [["drop", "comment", "all"]]);
+}
+
+#[test]
 fn packet_is_accepted_only_by_rules_that_can_match_it() {
     for (rules, accepted, dropped) in [
         ("", false, true),
