@@ -165,7 +165,7 @@ fn default_deny_refuses_outside_names_and_prints_the_line_that_allows_one() -> R
     })?;
 
     apply(&format!("{line}\ndefault deny\n"), 2)?;
+    wait_for("the name to be allowed", MAX_WAIT, || (!has_status("h1c1", "pay.example", "NXDOMAIN")).then_some(()))?;
     wait_for("the other name's refusal", MAX_WAIT, || has_status("h1c1", "other.example", "NXDOMAIN").then_some(()))?;
-    assert!(!has_status("h1c1", "pay.example", "NXDOMAIN"));
     Ok(())
 }
