@@ -1,23 +1,21 @@
 //! The DNS client of all our programs (RFC 1035, section 4.2), with one rule for failures and timeouts.
 //!
-//! Servers are asked in turn, each of them once. The next one is asked as soon as the last has failed, or has been silent for
-//! [`NEXT_SERVER_AFTER`]; a slow answer of an earlier one still counts. If all fail, the caller gets that at once, because repeating
-//! a failed query floods the servers (RFC 9520, section 3.1).
+//! Servers are asked in order, as the C library asks them. They need not know the same names: the first may be a company's, and the next a
+//! public spare. So the next one is asked only when the last has failed or has used up its time. If all fail, the caller gets that at once,
+//! because repeating a failed query floods the servers (RFC 9520, section 3.1).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
-/// The time that one server gets. Docker's resolver gives it as much, and the C library gives up after five seconds.
-pub const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The silence after which the next server is asked too. The third then still has time to answer.
-pub const NEXT_SERVER_AFTER: Duration = Duration::from_millis(1200);
+/// The time that one server gets: the default of the C library.
+pub const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which a server is asked a second time, because a datagram may have been lost.
+pub const RESEND_AFTER: Duration = Duration::from_millis(1200);
 /// The size of a message's header.
 pub const HEADER_BYTES: usize = 12;
 
@@ -38,7 +36,7 @@ pub fn is_truncated(response: &[u8]) -> bool {
     response.get(2).is_some_and(|flags| flags & TRUNCATED != 0)
 }
 
-/// Asks servers in turn, and returns the first response that is not a failure. `ask` asks one of them, within `time`.
+/// Asks servers in order, and returns the first response that is not a failure, with its server. Each server gets `time`.
 ///
 /// If all fail, the result is the first response that says so.
 ///
@@ -48,27 +46,31 @@ pub async fn ask_in_order<Asking>(
     servers: &[SocketAddr],
     time: Duration,
     ask: impl Fn(SocketAddr) -> Asking,
-) -> io::Result<Vec<u8>>
+) -> io::Result<(SocketAddr, Vec<u8>)>
 where
     Asking: Future<Output = io::Result<Vec<u8>>>,
 {
-    let mut unasked = servers.iter();
-    let mut in_flight = FuturesUnordered::new();
     let mut outcome = Err(io::ErrorKind::NotFound.into());
-    loop {
-        in_flight.extend(unasked.next().map(|server| timeout(time, ask(*server))));
-        let ended = tokio::select! {
-            ended = in_flight.next() => ended,
-            () = sleep(NEXT_SERVER_AFTER), if unasked.len() > 0 => continue,
+    for &server in servers {
+        let again = async {
+            sleep(RESEND_AFTER).await;
+            ask(server).await
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                ended = ask(server) => ended,
+                ended = again => ended,
+            }
         };
 
-        let Some(ended) = ended else { return outcome };
-        match ended.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(response) if !is_failure(&response) => return Ok(response),
-            failure if outcome.is_err() => outcome = failure,
+        match timeout(time, either).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(response) if !is_failure(&response) => return Ok((server, response)),
+            failure if outcome.is_err() => outcome = failure.map(|response| (server, response)),
             _ => {}
         }
     }
+    outcome
 }
 
 /// Asks over UDP, and again over TCP if the response is truncated. It has no time limit of its own.
@@ -140,7 +142,7 @@ pub async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
 
     use tokio::time::Instant;
 
@@ -159,7 +161,7 @@ mod tests {
                 Ok(vec![0, 0, 0, code])
             }
         });
-        (response.await.ok().map(|it| it[3]), start.elapsed().as_millis(), asked.borrow().len())
+        (response.await.ok().map(|(_, response)| response[3]), start.elapsed().as_millis(), asked.borrow().len())
     }
 
     #[tokio::test(start_paused = true)]
@@ -171,10 +173,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_answer_counts_and_a_silent_server_is_passed_over() {
-        assert_eq!(ask(&[(0, 3900)]).await, (Some(0), 3900, 1));
-        assert_eq!(ask(&[(0, 1300), (2, 5)]).await, (Some(0), 1300, 2));
-        assert_eq!(ask(&[(0, 9000), (0, 9000), (0, 5)]).await, (Some(0), 2405, 3));
-        assert_eq!(ask(&[(0, 9000)]).await, (None, 4000, 1));
+    async fn later_server_is_not_asked_while_an_earlier_one_has_time() {
+        assert_eq!(ask(&[(0, 1100), (3, 5)]).await, (Some(0), 1100, 1));
+        assert_eq!(ask(&[(0, 4900), (3, 5)]).await, (Some(0), 4900, 2));
+        assert_eq!(ask(&[(0, 9000), (0, 9000), (0, 5)]).await, (Some(0), 10_005, 5));
+        assert_eq!(ask(&[(0, 9000)]).await, (None, 5000, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_query_is_sent_to_the_same_server_again() {
+        let servers = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
+        let sent = Cell::new(0);
+        let start = Instant::now();
+        let asking = ask_in_order(&servers, SERVER_TIMEOUT, |_| {
+            let is_lost = sent.replace(sent.get() + 1) == 0;
+            async move { if is_lost { std::future::pending().await } else { Ok(vec![0; 4]) } }
+        });
+        assert_eq!((asking.await.unwrap().0, start.elapsed()), (servers[0], RESEND_AFTER));
     }
 }

@@ -42,7 +42,7 @@ pub(crate) async fn ask(
         let response = client::exchange(server, query.as_slice(), fits).await?;
         read(&response).map(|_| response)
     };
-    let response = client::ask_in_order(servers, timeout, &ask_one).await?;
+    let (_, response) = client::ask_in_order(servers, timeout, &ask_one).await?;
     match Rcode::masked_from_int(response[3]) {
         Rcode::NOERROR => read(&response),
         Rcode::NXDOMAIN => Ok(Vec::new()),

@@ -9,6 +9,7 @@
 pub mod client;
 mod exchange;
 mod files;
+mod liveness;
 mod stub;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 use crate::files::ResolverSettings;
+pub use crate::liveness::ServerLiveness;
 
 /// Why a name has no address.
 #[derive(Debug, thiserror::Error)]

@@ -24,6 +24,7 @@ pub mod locality;
 mod networks;
 pub mod prometheus;
 pub mod registrant;
+mod response_cache;
 mod reverse;
 mod service_names;
 mod watch;
@@ -38,6 +39,7 @@ pub use forward::{
     DnsQuestion, NAME_BITS_BYTES, address_query, as_asked, is_answer, is_spelled_alike, query_key, question, with_case,
     with_id,
 };
+pub use response_cache::DnsResponseCache;
 pub use service_names::ServiceDnsData;
 pub use watch::{IndexedCatalogue, WatchScope};
 pub use zone::{DnsZone, MoveKind, NameMove, NameWatch, NamedContainer, ZoneError, ZoneLookup};

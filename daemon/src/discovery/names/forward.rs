@@ -1,4 +1,4 @@
-//! Forwards queries for names outside the zone to the upstream servers, trying one server after another.
+//! Forwards queries for names outside the zone to the upstream servers, trying one server after another, and caches the responses.
 //!
 //! These rules make a response hard to forge (RFC 5452):
 //!
@@ -19,9 +19,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use getrandom::SysRng;
-use overlay_resolver::client::{self, NEXT_SERVER_AFTER, SERVER_TIMEOUT};
+use overlay_resolver::client::{self, RESEND_AFTER, SERVER_TIMEOUT};
 use overlay_services::{
-    DnsQuestion, NAME_BITS_BYTES, as_asked, is_answer, is_spelled_alike, query_key, question, with_case, with_id,
+    DnsQuestion, DnsResponseCache, NAME_BITS_BYTES, as_asked, is_answer, is_spelled_alike, query_key, question,
+    with_case, with_id,
 };
 use overlay_wire::codec::put_ip;
 use rand_core::{Rng as _, UnwrapErr};
@@ -33,8 +34,8 @@ use super::limit::ForwardLimiter;
 use super::own_lookups::engine_servers;
 use crate::net::quota::ClientQuota;
 
-/// Timeout per query, including the wait for earlier queries with the same question.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout per query, including the wait for earlier queries with the same question: the time of three servers.
+const QUERY_TIMEOUT: Duration = SERVER_TIMEOUT.saturating_mul(3);
 /// Timeout for finding out whether a container's name also exists upstream. The Docker plugin waits one second.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time for which case randomisation stays off for a server that folds case.
@@ -62,6 +63,8 @@ pub(super) struct DnsForwarder {
     /// Slots for queries that are forwarded or wait for an identical one.
     slots: ClientQuota<IpAddr>,
     in_flight: InFlightQueries,
+    /// The responses of each server.
+    cache: RefCell<DnsResponseCache>,
     /// Servers whose only timely responses had the wrong letter case.
     case_folding_servers: RefCell<HashMap<IpAddr, FoldingEvidence>>,
 }
@@ -92,7 +95,7 @@ pub(super) enum ForwardError {
     Timeout,
 }
 
-/// Forwards `query`, whose question is `asked`, or waits for an identical query in flight.
+/// Answers `query`, whose question is `asked`, from the cache. Otherwise forwards it, or waits for an identical query in flight.
 ///
 /// The response has the id and the letter case of `query`.
 pub(super) async fn ask(
@@ -104,13 +107,23 @@ pub(super) async fn ask(
 ) -> Result<Vec<u8>, ForwardError> {
     let NameParts { counters, upstreams, internal_clients, .. } = &forwarder.parts;
     let servers = upstreams.servers_for(asked, &engine_servers(&internal_clients.plumbing, client));
-    let key = sharing_key(query, transport, &servers);
+    let servers = upstreams.liveness.servers_to_ask(&servers, query);
 
+    // Only the responses of the server that would be asked count, so a spare's denials end when the first server is back.
+    if let Some(first) = servers.first()
+        && let Some(response) =
+            forwarder.cache.borrow_mut().get(&sharing_key(query, transport, &[*first]), Instant::now())
+    {
+        counters.answered.fetch_add(1, Ordering::Relaxed);
+        return Ok(as_asked(&response, query));
+    }
+
+    let key = sharing_key(query, transport, &servers);
     let Some(_permit) = forwarder.slots.take(client) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
         return Err(ForwardError::OverLimit);
     };
-    let Some(waiter) = forwarder.join_in_flight(asked, key, client) else {
+    let Some((waiter, delay)) = forwarder.join_in_flight(asked, key, client) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
         return Err(ForwardError::OverLimit);
     };
@@ -118,10 +131,18 @@ pub(super) async fn ask(
 
     // Only one of the identical queries runs this block. If it is cancelled, another one takes its place.
     let shared_response = waiter.answer.get_or_init(|| async {
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         let _guard = waiter.upstream_lock.lock().await;
-        client::ask_in_order(&servers, SERVER_TIMEOUT, |server| ask_server(forwarder, server, asked, query, transport))
-            .await
-            .ok()
+        let ask = |server| ask_server(forwarder, server, asked, query, transport);
+        let (server, response) = upstreams.liveness.ask_in_order(&servers, ask).await.ok()?;
+
+        // A Kubernetes cluster's names change with its pods, and its DNS has a cache of its own.
+        if upstreams.cluster_server(asked).is_none() {
+            forwarder.cache.borrow_mut().insert(sharing_key(query, transport, &[server]), &response, Instant::now());
+        }
+        Some(response)
     });
     let Ok(Some(response)) = timeout(QUERY_TIMEOUT, shared_response).await else {
         counters.failed.fetch_add(1, Ordering::Relaxed);
@@ -186,21 +207,24 @@ async fn ask_server(
     query: &[u8],
     transport: ClientTransport,
 ) -> io::Result<Vec<u8>> {
-    let attempt = UpstreamAttempt::new(forwarder, server, asked, query);
-    let response = tokio::select! {
-        response = attempt.exchange(transport) => response?,
-        () = attempt.give_up_on_wrong_case() => return Err(io::ErrorKind::TimedOut.into()),
-    };
+    // A server that folds case is asked until it counts as one. The next server might not know the name.
+    loop {
+        let attempt = UpstreamAttempt::new(forwarder, server, asked, query);
+        let response = tokio::select! {
+            response = attempt.exchange(transport) => response?,
+            () = attempt.give_up_on_wrong_case() => continue,
+        };
 
-    // The real response has arrived, so any in the wrong case before it do not count against the server.
-    attempt.saw_wrong_case.set(false);
-    forwarder.note_right_case(server.ip());
-    Ok(response)
+        // The real response has arrived, so any in the wrong case before it do not count against the server.
+        attempt.saw_wrong_case.set(false);
+        forwarder.note_right_case(server.ip());
+        return Ok(response);
+    }
 }
 
 /// One query to one server.
 ///
-/// If the server has responded only in the wrong case, dropping this notes that. A timeout or another server's response
+/// If the server has responded only in the wrong case, dropping this notes that. A timeout or another attempt's response
 /// can cancel the wait, so there is no other place for it.
 struct UpstreamAttempt<'a> {
     forwarder: &'a DnsForwarder,
@@ -251,10 +275,10 @@ impl<'a> UpstreamAttempt<'a> {
         matches_query && has_right_case
     }
 
-    /// Completes after [`NEXT_SERVER_AFTER`] if a response in the wrong case has arrived by then, and otherwise never.
+    /// Completes after [`RESEND_AFTER`] if a response in the wrong case has arrived by then, and otherwise never.
     /// Such a server is not slow, so waiting for its whole timeout would not help.
     async fn give_up_on_wrong_case(&self) {
-        tokio::time::sleep(NEXT_SERVER_AFTER).await;
+        tokio::time::sleep(RESEND_AFTER).await;
         if !self.saw_wrong_case.get() {
             std::future::pending::<()>().await;
         }
@@ -276,19 +300,20 @@ impl DnsForwarder {
             limiter: RefCell::default(),
             slots: ClientQuota::fair(MAX_FORWARDED),
             in_flight: InFlightQueries::default(),
+            cache: RefCell::default(),
             case_folding_servers: RefCell::default(),
         }
     }
 
-    /// Joins an identical query in flight, or registers a new one. Returns `None` if the client is over a limit.
-    fn join_in_flight(&self, asked: &DnsQuestion, key: Vec<u8>, client: IpAddr) -> Option<QueryWaiter<'_>> {
+    /// Joins an identical query in flight, or registers a new one, and says how long that must wait for the client's turn.
+    /// Returns `None` if the client is over a limit.
+    fn join_in_flight(&self, asked: &DnsQuestion, key: Vec<u8>, client: IpAddr) -> Option<(QueryWaiter<'_>, Duration)> {
         let waiter = self.in_flight.join(asked.clone(), key, client)?;
 
         // Sharing a response costs the upstream servers nothing, so only a new query counts towards the rate.
-        if waiter.is_first && !self.limiter.borrow_mut().take(client, Instant::now()) {
-            return None;
-        }
-        Some(waiter)
+        let delay =
+            if waiter.is_first { self.limiter.borrow_mut().reserve(client, Instant::now())? } else { Duration::ZERO };
+        Some((waiter, delay))
     }
 
     fn folds_case(&self, server: IpAddr) -> bool {

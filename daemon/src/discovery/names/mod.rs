@@ -47,7 +47,7 @@ pub(crate) use warm_up::is_warmed_up;
 /// Counts of DNS queries, by outcome.
 #[derive(Debug, Default)]
 pub(crate) struct NameCounters {
-    /// Answered from the zone.
+    /// Answered from the zone or the cache.
     pub answered: AtomicU64,
     /// Forwarded upstream.
     pub forwarded: AtomicU64,

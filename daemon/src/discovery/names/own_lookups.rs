@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use getrandom::SysRng;
 use overlay_plumbing::PlumbingHandle;
-use overlay_resolver::client::{self, SERVER_TIMEOUT};
+use overlay_resolver::client;
 use overlay_services::{address_query, is_answer, question};
 use rand_core::{Rng as _, UnwrapErr};
 
@@ -33,8 +33,9 @@ impl OwnLookups {
         let query = address_query(UnwrapErr(SysRng).next_u32() as u16, name, is_ipv4)?;
         let (id, asked) = question(&query)?;
         let servers = self.upstreams.servers_for(&asked, &engine_servers(&self.plumbing, container));
+        let servers = self.upstreams.liveness.servers_to_ask(&servers, &query);
         let ask = |server| client::exchange(server, &query, |response| is_answer(response, id, &asked));
-        client::ask_in_order(&servers, SERVER_TIMEOUT, ask).await.ok()
+        self.upstreams.liveness.ask_in_order(&servers, ask).await.ok().map(|(_, response)| response)
     }
 }
 

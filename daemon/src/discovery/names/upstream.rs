@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwapOption;
+use overlay_resolver::ServerLiveness;
 use overlay_services::DnsQuestion;
 use parking_lot::Mutex;
 
@@ -27,6 +28,7 @@ pub(crate) struct DnsUpstreams {
     read: Mutex<ResolvConfCache>,
     /// The DNS of the Kubernetes cluster, if this host is a member of one.
     pub(crate) cluster: ArcSwapOption<ClusterDns>,
+    pub(super) liveness: ServerLiveness,
 }
 
 /// The DNS Service of a Kubernetes cluster.
@@ -57,14 +59,20 @@ impl DnsUpstreams {
     /// The configured servers, or those of the host's file.
     pub(crate) fn new(configured: Option<Vec<IpAddr>>, own: &[IpAddr]) -> Self {
         let source = configured.map_or_else(|| UpstreamSource::File(RESOLV_CONF.into()), UpstreamSource::Configured);
-        Self { source, own: own.to_vec(), read: Mutex::default(), cluster: ArcSwapOption::empty() }
+        Self {
+            source,
+            own: own.to_vec(),
+            read: Mutex::default(),
+            cluster: ArcSwapOption::empty(),
+            liveness: ServerLiveness::default(),
+        }
     }
 
     /// The servers for one question. Names of a Kubernetes cluster go to its DNS and nowhere else.
     /// `chosen` are the servers that the client's engine has named for it, if any.
     pub(crate) fn servers_for(&self, question: &DnsQuestion, chosen: &[IpAddr]) -> Vec<SocketAddr> {
         match self.cluster_server(question) {
-            // Twice: an answer may be lost while a gateway or a pod is replaced.
+            // Twice: a query may be refused while a gateway or a pod is replaced.
             Some(server) => vec![SocketAddr::new(server, PORT); 2],
             None if chosen.is_empty() => self.servers(),
             None => self.usable(chosen.iter().map(|ip| SocketAddr::new(*ip, PORT))),
@@ -152,12 +160,7 @@ mod tests {
         let text = "# nameserver 192.0.2.9\nsearch x\nnameserver 10.42.1.1\nnameserver 192.0.2.53\n nameserver ::1 \n\
                     nameserver fe80::1%none\nnameserver nonsense\nnameserver 192.0.2.54\nnameserver 192.0.2.55\n";
         std::fs::write(&path, text).unwrap();
-        let upstreams = DnsUpstreams {
-            source: UpstreamSource::File(path),
-            own: vec![own],
-            read: Mutex::default(),
-            cluster: ArcSwapOption::empty(),
-        };
+        let upstreams = DnsUpstreams { source: UpstreamSource::File(path), ..DnsUpstreams::new(None, &[own]) };
         let shown: Vec<String> = upstreams.servers().iter().map(|server| server.ip().to_string()).collect();
         assert_eq!(shown, ["192.0.2.53", "::1", "192.0.2.54"]);
         let configured = DnsUpstreams::new(Some(vec![own, "192.0.2.1".parse().unwrap()]), &[own]);
@@ -191,12 +194,7 @@ mod tests {
         let path = dir.path().join("resolv.conf");
         let of = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            DnsUpstreams {
-                source: UpstreamSource::File(path.clone()),
-                own: Vec::new(),
-                read: Mutex::default(),
-                cluster: ArcSwapOption::empty(),
-            }
+            DnsUpstreams { source: UpstreamSource::File(path.clone()), ..DnsUpstreams::new(None, &[]) }
         };
         // The loopback device is number 1 in every namespace.
         for written in ["fe80::1%lo", "fe80::1%1"] {

@@ -1,6 +1,7 @@
 //! Names of hosts and containers, asked for with `dig` from everywhere; other names passed on; clients told by their engine.
 
 mod all_hosts;
+mod outside;
 mod restarts;
 mod short_names;
 
@@ -19,7 +20,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-/// How long the daemon waits for one server of the outside before it reports a failure: its `EACH`.
+/// How long the daemon waits for a server of the outside before it asks again: `RESEND_AFTER`.
 const UPSTREAM_WITHIN: Duration = Duration::from_millis(1200);
 /// How long a daemon that has started holds back denials at least, unless it has heard from all: its `LISTENING_TIME`.
 const DENIAL_DELAY: Duration = Duration::from_secs(5);
@@ -32,9 +33,9 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
         "names",
         |name, binaries| {
             Overlay::start(name, binaries, &HostSpec::numbered(2), 2, "wireguard", |cluster| {
-                // The switch plays a server of the outside; the first that is named does not exist.
+                // The switch plays a server of the outside; the first that is named has its port closed.
                 for host in ["h1", "h2"] {
-                    let dns = "[dns]\nforward = [\"192.0.2.253\", \"192.0.2.254\"]\n".to_owned();
+                    let dns = "[dns]\nforward = [\"127.0.0.2\", \"192.0.2.254\"]\n".to_owned();
                     cluster.extra.insert(host.to_owned(), dns);
                 }
             })
@@ -226,7 +227,12 @@ fn names_are_answered_to_the_own_host_and_its_containers_alone() {
     assert!(answered);
 }
 
-/// A server of the outside: answers every question with one address, and keeps them.
+/// Whether a query is the daemon's probe of a server that an earlier test has left silent. It asks for the root.
+fn is_probe(query: &[u8]) -> bool {
+    query[12] == 0
+}
+
+/// A server of the outside: answers every question with one address that cannot be cached, and keeps the questions.
 struct Outside {
     asked: Arc<Mutex<Vec<Vec<u8>>>>,
     stop: Arc<AtomicBool>,
@@ -246,8 +252,10 @@ impl Outside {
                 let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
                 // Only the header and the question, without what follows, then one record that points at the question.
                 let end = 12 + buffer[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
-                questions.lock().unwrap().push(buffer[12..end].to_ascii_lowercase());
-                let record = b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x3c\x00\x04\xcb\x00\x71\x07";
+                if !is_probe(&buffer) {
+                    questions.lock().unwrap().push(buffer[12..end].to_ascii_lowercase());
+                }
+                let record = b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x00\x00\x04\xcb\x00\x71\x07";
                 let mut reply = [&buffer[..end], record].concat();
                 reply[2] |= 0x80;
                 reply[6..12].copy_from_slice(&[0, 1, 0, 0, 0, 0]);
@@ -341,10 +349,10 @@ fn other_names_are_passed_on_and_names_of_ours_never_are() {
     }
     // At a refusal, resolvers would give up.
     assert_eq!(codes, [0, SERVFAIL].into());
-    // A client's share is 1,000 questions at once and 500 more each second.
+    // A client's share is 1,000 questions at once, 500 that wait, and 500 more each second.
     let passed = outside.count() - before;
     assert!(
-        passed < 2500 || !timing::in_time("the flood", Duration::from_secs(3), took),
+        passed < 3000 || !timing::in_time("the flood", Duration::from_secs(3), took),
         "{passed} of 5000 were passed on"
     );
 }
@@ -401,11 +409,15 @@ fn slow(view: &View, spelled: bool, all_asked: Arc<AtomicBool>, stop: Arc<Atomic
         let (mut seen, mut buffer) = (Seen::default(), [0; 2048]);
         while !stop.load(Ordering::Relaxed) {
             let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
+            if is_probe(&buffer) {
+                let _ = socket.send_to(&buffer[..length], from);
+                continue;
+            }
             let end = 12 + buffer[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
             seen.asked += 1;
             seen.spellings.insert(buffer[12..end].to_vec());
             let answer = |question: &[u8], last: u8| {
-                let record = [b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x3c\x00\x04\xcb\x00\x71", &[last][..]].concat();
+                let record = [b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x00\x00\x04\xcb\x00\x71", &[last][..]].concat();
                 let mut reply = [&buffer[..12], question, &record].concat();
                 reply[2] |= 0x80;
                 reply[6..12].copy_from_slice(&[0, 1, 0, 0, 0, 0]);
@@ -435,7 +447,7 @@ fn slow(view: &View, spelled: bool, all_asked: Arc<AtomicBool>, stop: Arc<Atomic
 
 /// A server that wants to tell nothing.
 fn refuse(view: &View, stop: Arc<AtomicBool>) -> JoinHandle<usize> {
-    let socket = udp_socket(view.namespace(), "192.0.2.253:53".parse().unwrap()).unwrap();
+    let socket = udp_socket(view.namespace(), "127.0.0.2:53".parse().unwrap()).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     std::thread::spawn(move || {
         let (mut refused, mut buffer) = (0, [0; 2048]);
@@ -455,9 +467,8 @@ fn server_that_refuses_is_passed_over() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let switch = overlay.lab.switch();
-    run_in(&switch, &["ip", "address", "add", "192.0.2.253/32", "dev", "lo"]).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
-    let refusing = refuse(&switch, Arc::clone(&stop));
+    let refusing = refuse(overlay.lab.host("h1").unwrap().view(), Arc::clone(&stop));
     let at = format!("@{}", overlay.lab.host("h1").unwrap().overlay_v4());
     let view = &overlay.container("h1c1").view;
     let began = Instant::now();
@@ -467,7 +478,6 @@ fn server_that_refuses_is_passed_over() {
     stop.store(true, Ordering::Relaxed);
     let refused = refusing.join().unwrap();
     drop(outside);
-    run_in(&switch, &["ip", "address", "del", "192.0.2.253/32", "dev", "lo"]).unwrap();
     if (alone.contains("status: SERVFAIL") || answer.is_empty()) && began.elapsed() >= UPSTREAM_WITHIN {
         return upstream_was_late();
     }

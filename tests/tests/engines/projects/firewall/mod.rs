@@ -194,6 +194,34 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn first_lookup_of_a_docker_container_gets_past_a_dead_server() -> Result<()> {
+    let Some(world) = start_world("prdead")? else { return Ok(()) };
+    let machines @ [h1, h2] = &world.hosts.machines;
+    create_shop(machines);
+    // Under a domain rule, the daemon forwards the queries instead of Docker.
+    sh(
+        h1,
+        "printf 'allow tcp/80 from role=agent to domain:*.api.example\\ndeny any from role=agent to any\\n' >/srv/rules.txt
+         overlayctl policy apply /srv/rules.txt",
+    );
+
+    // Each host has yet to learn that its first server is dead.
+    for (host, program) in [(h1, "resolve-musl"), (h2, "resolve-glibc")] {
+        sh(host, "docker run -d --network shop_default -v /usr:/usr:ro --label role=agent --name agent box");
+        until(host, &format!("! docker exec agent {program} early.example"));
+        sh(
+            host,
+            "nft 'table ip dead { chain out { type filter hook input priority 0; ip saddr 198.18.0.54 drop; }; }'
+             printf 'nameserver 198.18.0.54\\nnameserver 198.18.0.53\\n' >/etc/resolv.conf",
+        );
+        until(host, "overlayctl dns status | grep 198.18.0.54");
+        assert_eq!(sh(host, &format!("docker exec agent {program} 198-19-0-9.at.api.example")), "198.19.0.9");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     let Some(world) = start_world("prdom")? else { return Ok(()) };
     let machines @ [h1, h2] = &world.hosts.machines;
@@ -230,8 +258,8 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     // A failure costs as many queries as with Docker's resolver, and a slow answer is waited for.
     assert_eq!(sh(h1, &format!("docker exec shop-web-1 {CLIENT} ask fail.other.example")), "2 0");
     assert_eq!(["fail.api.example", "slow.api.example"].map(ask), ["2 0", "0 2"]);
-    for name in ["fail.other.example", "fail.api.example", "slow.api.example"] {
-        assert_eq!(world.internet.logged().matches(name).count(), 1, "{name}");
+    for (name, queries) in [("fail.other.example", 1), ("fail.api.example", 1), ("slow.api.example", 2)] {
+        assert_eq!(world.internet.logged().matches(name).count(), queries, "{name}");
     }
 
     for (command, code, words) in [
