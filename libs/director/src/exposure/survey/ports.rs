@@ -71,6 +71,34 @@ impl ClusterModel<'_> {
         Some(SampleVerdict { is_open: false, by: Some(refusal.by), request_checks: Vec::new() })
     }
 
+    /// The verdict on a container's call to a port of its own host, if the first rule that matches is about the address and port that
+    /// it has `called`. `direct` is the flow to the port's target, and `masked` the same as the target sees it.
+    fn judge_as_called(
+        &self,
+        called: SampleFlow,
+        direct: SampleFlow,
+        masked: SampleFlow,
+    ) -> Option<(SampleFlow, SampleVerdict)> {
+        let rule_of = |verdict: &SampleVerdict| match verdict.by {
+            Some(DecidedBy::Rule(number)) => Some(number),
+            _ => None,
+        };
+        let verdict = self.judge(called);
+        let number = rule_of(&verdict)?;
+        if rule_of(&self.judge(direct)).is_some_and(|other| other <= number) {
+            return None;
+        }
+
+        // The packet path then judges the translated address. An earlier rule about that decides for everybody behind it.
+        let of_masked = self.judge(masked);
+        let decides_masked = rule_of(&of_masked).is_some_and(|other| other < number);
+        Some(if verdict.is_open && !of_masked.is_open || decides_masked {
+            (masked, of_masked)
+        } else {
+            (called, verdict)
+        })
+    }
+
     /// The verdicts on the paths by which a source inside the overlay can call a port.
     fn judge_port_inside(
         &self,
@@ -103,16 +131,24 @@ impl ClusterModel<'_> {
         if at.ip().is_loopback() {
             return Vec::new();
         }
-        if from.host == Some(hosted.host) && is_container {
-            let Some(placeholder) = mask.or(host.reserved_address(2, at.ip())) else { return Vec::new() };
-            let masked = SampleFlow { from: self.party(placeholder), ..direct };
-            return vec![
-                self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
-            ];
-        }
 
         let is_bound =
             |address: &IpAddr| address.is_ipv4() == at.is_ipv4() && (at.ip().is_unspecified() || *address == at.ip());
+        if from.host == Some(hosted.host) && is_container {
+            let Some(placeholder) = mask.or(host.reserved_address(2, at.ip())) else { return Vec::new() };
+            let masked = SampleFlow { from: self.party(placeholder), ..direct };
+            let by_target =
+                self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it));
+
+            // A rule may name one address of the host, so each is a path of its own.
+            let reported = host.report.into_iter().flat_map(|report| report.addresses.iter().copied());
+            let addresses = host.reserved_address(1, at.ip()).into_iter().chain(reported).filter(is_bound);
+            let calls = addresses.map(|own| SampleFlow { to: self.party(own), port: at.port(), ..direct });
+            let verdicts = calls.map(|called| self.judge_as_called(called, direct, masked));
+            let verdicts = Vec::from_iter(verdicts.map(|verdict| verdict.unwrap_or_else(|| by_target.clone())));
+            return if verdicts.is_empty() { vec![by_target] } else { verdicts };
+        }
+
         let mut verdicts = Vec::new();
         if let Some(own) = host.reserved_address(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
             let flow = SampleFlow { to: self.party(own), port: at.port(), ..direct };
