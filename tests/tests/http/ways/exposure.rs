@@ -46,6 +46,8 @@ fn expected_rows() -> BTreeMap<(Caller, Guard, EntryPointKind), bool> {
         let caller = match (case.caller, case.way) {
             // It is not barred from the port at h1's underlay address.
             (Caller::FarBarred, Way::PublishedOnSegment) => Caller::Far,
+            // Its calls to another host's port go through the tunnel from either link, and no proxy could check them.
+            (Caller::TwoNetworks, Way::PublishedOnSegment) if guard == Guard::AllowedRequest => Caller::TwoNetworks,
             // It could send from its second link, which has no labels.
             (Caller::TwoNetworks, Way::Public | Way::PublishedOnSegment) => Caller::OtherHost,
             (caller, _) => caller,
