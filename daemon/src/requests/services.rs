@@ -5,6 +5,7 @@ pub(super) mod edge;
 pub(super) mod mesh;
 pub(super) mod sites;
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -73,15 +74,13 @@ impl ServiceRequests {
         match request {
             ServiceRequest::List => {
                 let watched = self.service_state.catalogue.load();
-                return services(
-                    watched.catalogue.services.values().map(|service| self.service_info(service)).collect(),
-                );
+                return services(self.service_infos(watched.catalogue.services.values()));
             }
             ServiceRequest::Show { name } => {
                 let watched = self.service_state.catalogue.load();
                 let service = watched.catalogue.services.get(name.as_str());
                 let service = service.ok_or_else(|| not_found("service", &name, "overlayctl service list"))?;
-                return services(vec![self.service_info(service)]);
+                return services(self.service_infos([service]));
             }
             ServiceRequest::Checks => {
                 return Ok(Response::Service(Box::new(ServiceResponse::Checks(self.service_state.registry.checks()))));
@@ -204,10 +203,21 @@ impl ServiceRequests {
         Ok(())
     }
 
-    fn service_info(&self, service: &Arc<CatalogueService>) -> ServiceInfo {
-        let shared = &self.packet_path.shared;
-        let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
-        let frontends: Vec<_> = table.all_frontends().filter(|it| it.service == service.name).collect();
+    fn service_infos<'a>(&self, services: impl IntoIterator<Item = &'a Arc<CatalogueService>>) -> Vec<ServiceInfo> {
+        let table = self.packet_path.shared.services.load();
+        let mut frontends: HashMap<&str, Vec<&Frontend>> = HashMap::new();
+        for frontend in table.all_frontends() {
+            frontends.entry(&frontend.service).or_default().push(frontend);
+        }
+
+        let info = |service: &Arc<CatalogueService>| {
+            self.service_info(service, frontends.get(&*service.name).map_or(&[], Vec::as_slice))
+        };
+        services.into_iter().map(info).collect()
+    }
+
+    fn service_info(&self, service: &CatalogueService, frontends: &[&Frontend]) -> ServiceInfo {
+        let now_ms = self.packet_path.shared.translator.now_ms(std::time::Instant::now());
         // All ports of a service share its cumulative counters.
         let counts = frontends.first().map(|frontend| Arc::clone(&frontend.state.counts)).unwrap_or_default();
         let instance = |member: &ServiceMember| {
