@@ -85,7 +85,9 @@ impl ClusterModel<'_> {
         };
         let verdict = self.judge(called);
         let number = rule_of(&verdict)?;
-        if rule_of(&self.judge(direct)).is_some_and(|other| other <= number) {
+        // A rule about requests refuses only calls from a tunnel, which no proxy could check.
+        let is_about_requests = self.tables.policy.rules().get(number as usize)?.leaves_connections();
+        if is_about_requests || rule_of(&self.judge(direct)).is_some_and(|other| other <= number) {
             return None;
         }
 
