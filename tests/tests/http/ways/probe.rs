@@ -12,6 +12,9 @@ use overlay_tests::sites::Wire;
 use super::cluster::Cluster;
 use super::model::{Case, Way};
 
+/// On a busy machine, another host may send its part of a trace too late.
+const TRACE_ATTEMPTS: u32 = 10;
+
 /// The header by which a server's log shows a request that should not have arrived.
 pub(super) const FORBIDDEN: &str = "x-forbidden";
 
@@ -48,9 +51,16 @@ pub(super) fn resolve(cluster: &Cluster, case: Case) -> Result<()> {
 pub(super) fn trace(cluster: &Cluster, case: Case) -> Result<Trace> {
     let ask = |host: &str, from: &str, authority: &str| -> Result<Trace> {
         let site = format!("host: {}.test", case.guard.name());
-        let output =
-            cluster.lab().ctl(host, &["--json", "trace", from, &format!("http://{authority}/admin"), "-H", &site])?;
-        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
+        let url = format!("http://{authority}/admin");
+        let mut attempts_left = TRACE_ATTEMPTS;
+        loop {
+            let output = cluster.lab().ctl(host, &["--json", "trace", from, &url, "-H", &site])?;
+            let trace: Trace = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+            attempts_left -= 1;
+            if attempts_left == 0 || !trace.missing.as_ref().is_some_and(|why| why.contains("did not answer")) {
+                return Ok(trace);
+            }
+        }
     };
     // A service has the same name as the container, and must not be taken for it.
     let target = cluster.target(case);

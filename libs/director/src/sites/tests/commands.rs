@@ -204,7 +204,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let verbs = || select(vec![Verb::Add, Verb::Set, Verb::Remove]);
 
     let of_name = (verbs(), select(vec![Site, Delegation]), select(names.to_vec()), select(of_names))
-        .prop_map(|(verb, subject, name, keys)| command(verb, subject, name, keys));
+        // A removal has no `--set`.
+        .prop_map(|(verb, subject, name, keys)| {
+            command(verb, subject, name, if verb == Verb::Remove { json!({}) } else { keys })
+        });
     let of_set = (verbs(), select(vec!["lan", "login"]), select(vec![json!({}), json!({ "timeout": "5m" })]))
         .prop_map(|(verb, name, keys)| command(verb, Settings, name, keys));
     let of_proxy = (select(vec![Verb::Add, Verb::Set]), select(vec![json!({}), json!({ "settings": "lan" })]))
