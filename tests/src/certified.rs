@@ -70,7 +70,8 @@ impl Certified {
     /// Makes a host a member with a fresh token of an issuer.
     pub fn join(&self, host: &str, issuer: &str) -> Result<String> {
         let token = self.invite(issuer, &[])?;
-        self.lab.ctl_ok(host, &["join", &token, "--name", host, "--timeout", "20s"])
+        // In the crowd, a tenth daemon has taken more than 20 seconds for its first packet.
+        self.lab.ctl_ok(host, &["join", &token, "--name", host, "--timeout", "120s"])
     }
 
     /// Runs `overlayctl` on a host, which must fail, and gives exit code and message.
