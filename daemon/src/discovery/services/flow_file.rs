@@ -84,11 +84,14 @@ impl ServiceFlowFile {
             None
         });
         let (recent, unsaved) = self.map_recent().map(|memory| RecentFlows::take_over(memory)).unzip();
+        // The file's seed outlasts the restart, so only the new one is random.
+        let random = u16::from_ne_bytes([seed[0], seed[1]]);
+        let table = |seed| NatTranslator::new(capacity, seed, now).with_recent(recent).with_random_rotation(random);
         let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
-            return NatTranslator::new(capacity, seed, now).with_recent(recent);
+            return table(seed);
         };
         // The same hash seed puts each flow where it was.
-        let translator = NatTranslator::new(capacity, file.seed, now).with_recent(recent);
+        let translator = table(file.seed);
         let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
             protocol,
             client,

@@ -114,6 +114,13 @@ impl NatTranslator {
         Self { recent, ..self }
     }
 
+    /// Begins the rotation of SNAT ports at a place that `random` picks. After a restart, servers may still have the last run's in TIME-WAIT.
+    #[must_use]
+    pub fn with_random_rotation(self, random: u16) -> Self {
+        self.flows.begin_rotation_at(random % crate::policy::pod_policy::TRANSLATOR_PORTS.len() as u16);
+        self
+    }
+
     fn note_recent(&self, flow: &mut NatFlow, now_ms: u64) {
         if is_connection(flow.protocol) && flow.phase == NatPhase::Open {
             flow.recent = self.recent.as_ref().and_then(|recent| recent.insert(&flow.to_saved(now_ms)));

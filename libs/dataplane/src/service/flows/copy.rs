@@ -259,8 +259,13 @@ impl NatTable {
         if closed_ports != before
             && let Some(next_port) = closed_ports.next_port()
         {
-            self.shards.iter().for_each(|shard| shard.lock().next_port = next_port);
+            self.begin_rotation_at(next_port);
         }
+    }
+
+    /// Sets where every shard's search for SNAT ports begins, counted from the first of them.
+    pub(crate) fn begin_rotation_at(&self, position: u16) {
+        self.shards.iter().for_each(|shard| shard.lock().next_port = position);
     }
 }
 

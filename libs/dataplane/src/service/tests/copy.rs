@@ -71,6 +71,11 @@ fn successor_does_not_reuse_the_ports_of_connections_that_have_just_closed() {
         let mask = connect_and_close(&mut new, port);
         assert!(!closed.contains(&mask), "the backend has {mask} in TIME-WAIT");
     }
+
+    // A restart copies nothing, and has the same seed.
+    let mut restarted = Host::new(&["10.42.1.5:8080"], &FrontendOptions::default());
+    restarted.translator = restarted.translator.with_random_rotation(50_000);
+    assert!((3000..3200).all(|port| !closed.contains(&connect_and_close(&mut restarted, port))));
 }
 
 proptest! {
