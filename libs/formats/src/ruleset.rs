@@ -4,11 +4,12 @@
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
 mod chain_verdict;
+mod verdict_maps;
 mod verdicts;
 
 use std::collections::BTreeMap;
 
-pub use chain_verdict::{ChainVerdict, RuleCitation};
+pub use chain_verdict::{ChainVerdict, RuleCitation, position_of_effect};
 pub use verdicts::{
     ConntrackState, PacketAddresses, PacketDestination, PacketInterface, PacketPattern, PossibleVerdicts, network,
 };
@@ -25,6 +26,8 @@ pub struct NftTable<'a> {
     pub name: &'a str,
     /// Its chains by name.
     pub chains: BTreeMap<&'a str, NftChain<'a>>,
+    /// The tokens in the braces of each named map.
+    maps: BTreeMap<&'a str, Vec<&'a str>>,
 }
 
 /// A chain of a table.
@@ -88,14 +91,21 @@ pub fn tables(listing: &str) -> Vec<NftTable<'_>> {
     let (mut current, mut nested) = (None, 0_usize);
     // The chains of a dormant table are attached to no hook.
     let mut is_dormant = false;
+    let mut current_map = None;
     for line in listing.lines() {
         let tokens = tokens(line);
         if let ["table", family, name, "{", ..] = tokens[..] {
-            tables.push(NftTable { family, name, chains: BTreeMap::new() });
-            (current, nested, is_dormant) = (None, 0, false);
+            tables.push(NftTable { family, name, ..NftTable::default() });
+            (current, current_map, nested, is_dormant) = (None, None, 0, false);
             continue;
         }
         let Some(table) = tables.last_mut() else { continue };
+        match (current_map, &tokens[..]) {
+            (None, ["map", name, "{", ..]) => current_map = Some(*name),
+            (Some(_), ["}"]) => current_map = None,
+            (Some(name), _) => table.maps.entry(name).or_default().extend(&tokens),
+            (None, _) => {}
+        }
         if let ["flags", flags, ..] = tokens[..] {
             is_dormant |= flags.split(',').any(|flag| flag == "dormant");
             continue;

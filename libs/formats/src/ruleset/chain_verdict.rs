@@ -43,15 +43,48 @@ pub enum ChainVerdict {
     Unsure(RuleCitation),
 }
 
+/// The statements that a walk looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SoughtStatements {
+    Refusals,
+    /// Also those that log, change, copy or queue a packet.
+    Effects,
+}
+
 impl NftTable<'_> {
     /// Follows a packet through a base chain, and names what drops it.
     #[must_use]
     pub fn judge(&self, chain: &str, packet: &PacketPattern<'_>, addresses: &PacketAddresses) -> ChainVerdict {
+        self.walk(chain, packet, addresses, SoughtStatements::Refusals)
+    }
+
+    /// Names a rule or policy of a base chain that may do more to a packet than count it and let it pass.
+    #[must_use]
+    pub fn effect_on(
+        &self,
+        chain: &str,
+        packet: &PacketPattern<'_>,
+        addresses: &PacketAddresses,
+    ) -> Option<RuleCitation> {
+        match self.walk(chain, packet, addresses, SoughtStatements::Effects) {
+            ChainVerdict::Passes => None,
+            ChainVerdict::Dropped(cited) | ChainVerdict::Unsure(cited) => Some(cited),
+        }
+    }
+
+    fn walk(
+        &self,
+        chain: &str,
+        packet: &PacketPattern<'_>,
+        addresses: &PacketAddresses,
+        sought: SoughtStatements,
+    ) -> ChainVerdict {
         if !self.sees(packet.is_ipv4()) {
             return ChainVerdict::Passes;
         }
 
-        let mut walk = TableWalk { table: self, packet, addresses, steps: 0, may_pass: false, drops: Vec::new() };
+        let mut walk =
+            TableWalk { table: self, packet, addresses, sought, steps: 0, may_pass: false, drops: Vec::new() };
         if walk.may_return(chain, true, 0) {
             if self.chains.get(chain).is_some_and(|chain| chain.policy_drops) {
                 walk.note_drop(chain, None, true);
@@ -74,6 +107,7 @@ struct TableWalk<'w> {
     table: &'w NftTable<'w>,
     packet: &'w PacketPattern<'w>,
     addresses: &'w PacketAddresses,
+    sought: SoughtStatements,
     steps: usize,
     may_pass: bool,
     /// The first doubtful drop and the first certain one, each with whether it is certain.
@@ -84,9 +118,19 @@ impl TableWalk<'_> {
     /// Reads a chain that the packet reaches, certainly or perhaps. Returns whether it may come back from it.
     fn may_return(&mut self, chain: &str, is_reached: bool, depth: usize) -> bool {
         let mut may_return = false;
-        for rule in self.table.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
+        for rule in self.table.plain_rules(chain) {
             self.steps += 1;
+            let rule = &*rule;
             let protocol = NftProtocol::of(self.addresses.protocol);
+            if self.sought == SoughtStatements::Effects
+                && let Some(at) = position_of_effect(rule)
+                && self
+                    .packet
+                    .evaluate_rule(protocol, Some(self.addresses), &[&rule[..at], &["drop"]].concat())
+                    .is_some()
+            {
+                self.note_drop(chain, Some(rule), false);
+            }
             let Some((matches, verdict)) = self.packet.evaluate_rule(protocol, Some(self.addresses), rule) else {
                 continue;
             };
@@ -124,6 +168,14 @@ impl TableWalk<'_> {
             rule.map(|tokens| tokens.iter().copied().filter(|token| *token != "counter").collect::<Vec<_>>().join(" "));
         self.drops.push((is_sure, RuleCitation { chain: format!("{chain} of table {family} {name}"), rule }));
     }
+}
+
+/// The position of a rule's first statement that logs, changes, copies or queues a packet.
+#[must_use]
+pub fn position_of_effect(rule: &[&str]) -> Option<usize> {
+    (0..rule.len()).take_while(|at| rule[*at] != "comment" || rule[..*at].ends_with(&["match"])).find(|at| {
+        matches!(rule[*at..], ["log" | "set" | "dup" | "queue" | "tproxy" | "synproxy", ..] | ["xt", "target", ..])
+    })
 }
 
 #[cfg(test)]

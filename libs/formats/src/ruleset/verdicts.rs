@@ -148,8 +148,8 @@ impl NftTable<'_> {
     ) -> PossibleVerdicts {
         const ANY: PossibleVerdicts = PossibleVerdicts { accepted: true, dropped: true, falls_through: true };
         let mut outcomes = PossibleVerdicts::default();
-        for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
-            let Some((is_sure, verdict)) = packet.evaluate_rule(protocol, None, rule) else { continue };
+        for rule in self.plain_rules(chain) {
+            let Some((is_sure, verdict)) = packet.evaluate_rule(protocol, None, &rule) else { continue };
             let next = match verdict {
                 ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
                 ["jump" | "goto", to, ..] => match known.get(to) {
@@ -228,12 +228,16 @@ impl PacketPattern<'_> {
                 ["meta", "nfproto", rest @ ..] => {
                     match_condition(rest, |name| Some((name == "ipv4") == self.is_ipv4()))
                 }
+                // Patterns stand for packets without a routing header (RFC 8200, section 4.4).
+                ["rt", "type", ..] | ["xt", "match", "rt", ..] => return None,
                 ["ip" | "ip6", "saddr", rest @ ..] if addresses.is_some() => {
                     match_condition(rest, |text| match_network(text, addresses?.source))
                 }
                 ["ip" | "ip6", "daddr", rest @ ..] if addresses.is_some() => {
                     match_condition(rest, |text| match_network(text, addresses?.destination))
                 }
+                // Of conntrack's fields, an untracked packet has only the state.
+                ["ct", field, ..] if *field != "state" && self.tracking == ConntrackState::Untracked => return None,
                 ["ct", "original", "proto-dst", rest @ ..] => {
                     match_condition(rest, |text| Some(ports(text)?.contains(&addresses?.called?.port())))
                 }
@@ -266,7 +270,9 @@ impl PacketPattern<'_> {
                     match_condition(rest, |text| match_ports(&ports(text)?, &self.ports))
                 }
                 ["udp" | "tcp" | "th", "sport", rest @ ..] => {
-                    match_condition(rest, |text| match_ports(&ports(text)?, &CLIENT_PORTS))
+                    // An untracked packet may be a reply.
+                    let own = if self.tracking == ConntrackState::Untracked { 1..=u16::MAX } else { CLIENT_PORTS };
+                    match_condition(rest, |text| match_ports(&ports(text)?, &own))
                 }
                 [_, rest @ ..] => (None, rest),
             };
