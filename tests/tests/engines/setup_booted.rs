@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, newest, workspace};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, load, netns, newest, wait_for, workspace};
 use overlay_tests::{can_make_namespaces, lab_name};
 use serde_json::Value;
 
@@ -189,6 +189,55 @@ fn check_firewall(subject: &str, enable: &str, program: &str, cuts: &[&str]) {
 #[ignore = "needs the lab: cargo lab test"]
 fn ufw_is_opened_for_good() {
     check_firewall("suufw", "systemctl enable ufw; ufw --force enable", "ufw", &["route allow out"]);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn ufw_closes_published_ports_as_on_podmans_bridge_and_an_upgrade_repairs_the_host() {
+    let Some(lab) = start("sunarrow", 1) else { return };
+    let host = Machine::boot(&lab, "h1").unwrap();
+    host.copy_in(&newest::unpacked_from("trixie").unwrap(), "usr etc", "/").unwrap();
+    sh(&host, "ufw --force enable; overlayctl setup --yes");
+    sh(&host, &format!("{IMAGE} | podman import -q - box; podman network create -d overlayd front"));
+    for (network, port) in [("podman", 7001), ("front", 7002)] {
+        sh(&host, &format!("podman run -d --network {network} -p {port}:80 box /bin/busybox httpd -f -p 80"));
+        host.until(&format!("busybox nc -w 5 127.0.0.1 {port} -e true"), LIMIT).unwrap();
+    }
+    let address = lab.host("h1").unwrap().underlay_v4();
+    let open = |wait| {
+        let connect =
+            |port: u16| netns::within(lab.switch().namespace(), || load::connect((address, port).into(), wait));
+        [7001, 7002].map(|port| connect(port).is_ok())
+    };
+    let briefly = Duration::from_secs(2);
+    assert_eq!(open(briefly), [false, false]);
+
+    // The rule and the file that 0.6.0 left.
+    sh(
+        &host,
+        "ufw route allow out on overlay0 comment overlayd; echo '-net/ipv4/ip_forward = 1' >/etc/sysctl.d/61-overlayd-forwarding.conf",
+    );
+    wait_for("the control", LIMIT, || (open(briefly) == [false, true]).then_some(())).unwrap();
+    std::fs::copy(workspace().join("dist/install"), host.path("/srv/install")).unwrap();
+    assert!(sh(&host, "sh /srv/install --prefix /usr --settings").contains("ufw now closes published ports"));
+    assert_eq!(open(briefly), [false, false]);
+    assert_eq!(setup(&host, "--dry-run"), "");
+    sh(&host, "overlayctl status --check; ! grep -rs ip_forward /etc/sysctl.d/[69]*");
+
+    sh(&host, "ufw route allow to any port 80 proto tcp");
+    assert_eq!(open(LIMIT), [true, true]);
+
+    // Docker's nftables back end relies on forwarding, and does not turn it on.
+    sh(
+        &host,
+        "nft 'table ip docker-bridges { chain c { type nat hook postrouting priority 100; ip saddr 172.17.0.0/16 masquerade; }; }'",
+    );
+    sh(
+        &host,
+        "echo 1 >/proc/sys/net/ipv4/ip_forward; mkdir -p /usr/lib/overlayd; echo narrowed=yes >/usr/lib/overlayd/old-settings",
+    );
+    sh(&host, "sh /srv/install --prefix /usr --settings; sh /srv/install --prefix /usr --settings");
+    assert_eq!(sh(&host, "cat /etc/sysctl.d/90-forwarding.conf"), "-net/ipv4/ip_forward = 1");
 }
 
 #[test]

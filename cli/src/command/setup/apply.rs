@@ -128,6 +128,7 @@ fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), Cli
         listen_port: host.listen_port,
         web_ports: web_ports.to_vec(),
         addresses: host.addresses.iter().map(ToString::to_string).collect(),
+        prefixes: host.prefixes.iter().map(ToString::to_string).collect(),
     };
 
     for command in firewall::plan(&firewall::survey()?, &needs).commands {

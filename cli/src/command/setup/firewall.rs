@@ -26,6 +26,9 @@ pub(super) struct FirewallNeeds {
     pub(super) web_ports: Vec<u16>,
     /// The host's overlay addresses, where containers ask for names.
     pub(super) addresses: Vec<String>,
+    /// The prefixes of its containers. Only those may open connections into the overlay, so that published ports stay as closed as
+    /// they are on an engine's own bridge.
+    pub(super) prefixes: Vec<String>,
 }
 
 /// An active firewall with its present rules.
@@ -154,7 +157,14 @@ fn is_closed(chain: &ruleset::NftChain<'_>) -> bool {
 #[cfg(test)]
 fn sample_needs() -> FirewallNeeds {
     let addresses = vec!["10.52.0.1".to_owned()];
-    FirewallNeeds { interface: "overlay0".to_owned(), listen_port: 51821, web_ports: vec![80, 443], addresses }
+    let prefixes = vec!["10.52.0.0/24".to_owned()];
+    FirewallNeeds {
+        interface: "overlay0".to_owned(),
+        listen_port: 51821,
+        web_ports: vec![80, 443],
+        addresses,
+        prefixes,
+    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::units;
 const DEFAULT_CLUSTER: &str = "overlay";
 /// Stands for the host's overlay address until it has one.
 const FUTURE_ADDRESS: &str = "OVERLAY_ADDRESS";
+const FUTURE_PREFIX: &str = "OVERLAY_SUBNET";
 
 #[derive(Debug, Default)]
 pub(super) struct SetupPlan {
@@ -200,11 +201,16 @@ impl SetupPlan {
             Some(member) => member.addresses.iter().map(ToString::to_string).collect(),
             None => vec![FUTURE_ADDRESS.to_owned()],
         };
+        let prefixes = match &survey.member {
+            Some(member) => member.prefixes.iter().map(ToString::to_string).collect(),
+            None => vec![FUTURE_PREFIX.to_owned()],
+        };
         let needs = FirewallNeeds {
             interface: survey.interface.clone(),
             listen_port: survey.listen_port,
             web_ports,
             addresses,
+            prefixes,
         };
 
         let firewall_plan = firewall::plan(&survey.firewalls, &needs);

@@ -50,6 +50,7 @@ pub(super) struct MemberSurvey {
     pub(super) cluster: String,
     pub(super) pool: Vec<Prefix>,
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) prefixes: Vec<Prefix>,
     pub(super) dns_servers: Vec<IpAddr>,
     /// Empty in a cluster without an authority.
     pub(super) certificates: Vec<CertificateInfo>,
@@ -92,6 +93,7 @@ impl HostSurvey {
             cluster: host.cluster,
             pool: context.call(call::AddressList)?.pool,
             addresses: host.addresses,
+            prefixes: host.prefixes,
             dns_servers: context.call(call::dns::Status)?.servers,
             certificates,
         };

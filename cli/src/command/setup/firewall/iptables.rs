@@ -84,8 +84,23 @@ impl Iptables {
                 plan.commands.push(format!("{program} -I {chain} {} {words}", before + 1));
             }
         }
+        self.remove_wide_rule(needs, plan);
         if self.saved.is_none() {
             plan.reminders.push(format!("make the rules of {program} with the comment overlayd last across a reboot; no file of saved rules was found"));
+        }
+    }
+
+    /// Up to 0.6.0, `setup` added a rule that opens every published port. Beside Docker, the same rule is the plugin's.
+    fn remove_wide_rule(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) {
+        if self.running.contains("-N DOCKER-USER") {
+            return;
+        }
+        let rule = format!("FORWARD -o {} {MARK}", needs.interface);
+        if let Some((file, _)) = self.saved.as_ref().filter(|(_, text)| text.contains(&rule)) {
+            plan.commands.push(format!("sed -i '/-A {rule}/d' {file}"));
+        }
+        if self.running.contains(&rule) {
+            plan.commands.push(format!("{} -D {rule}", program(self.is_ipv4)));
         }
     }
 
@@ -112,7 +127,11 @@ impl Iptables {
         };
         // Docker's chain comes first, and its plugin opens that.
         if self.running.lines().any(closes_forward) && !self.running.contains("-N DOCKER-USER") {
-            rules.extend(["-i", "-o"].map(|side| format!("FORWARD {side} {} {MARK}", needs.interface)));
+            let tun = &needs.interface;
+            let prefixes = needs.prefixes.iter().filter(|prefix| prefix.contains(':') != self.is_ipv4);
+            rules.push(format!("FORWARD -i {tun} {MARK}"));
+            rules.extend(prefixes.map(|prefix| format!("FORWARD -s {prefix} -o {tun} {MARK}")));
+            rules.push(format!("FORWARD -o {tun} -m conntrack --ctstate RELATED,ESTABLISHED {MARK}"));
         }
         rules
     }
@@ -197,14 +216,29 @@ mod tests {
     #[test]
     fn each_rule_is_saved_and_inserted_once() {
         let commands = plan(CLOSED, CLOSED).commands;
-        assert_eq!(commands.len(), 12);
+        assert_eq!(commands.len(), 14);
 
         let inserted = commands.iter().filter_map(|command| command.strip_prefix("iptables -I "));
         let appended =
             |rule: &str| format!("-A {}\n", rule.replace("INPUT 2", "INPUT").replace("FORWARD 1", "FORWARD"));
         let open: String = inserted.map(appended).chain([CLOSED.to_owned()]).collect();
-        assert_eq!(plan(&open, CLOSED).commands.len(), 6);
+        assert_eq!(plan(&open, CLOSED).commands.len(), 7);
         assert!(plan(&open, &open).commands.is_empty());
+    }
+
+    #[test]
+    fn rule_that_opens_every_published_port_is_removed_after_the_narrow_ones_are_added() {
+        let wide = format!("-A FORWARD -o overlay0 {MARK}\n{CLOSED}");
+        let commands = plan(&wide, &wide).commands;
+        let removals = [
+            format!("sed -i '/-A FORWARD -o overlay0 {MARK}/d' {}", SAVED_V4[0]),
+            format!("iptables -D FORWARD -o overlay0 {MARK}"),
+        ];
+        assert!(commands.ends_with(&removals), "{commands:?}");
+        assert!(
+            commands.contains(&format!("iptables -I FORWARD 2 -s 10.52.0.0/24 -o overlay0 {MARK}")),
+            "{commands:?}"
+        );
     }
 
     #[test]

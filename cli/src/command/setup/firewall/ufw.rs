@@ -9,6 +9,8 @@ use crate::command::setup::programs;
 pub(crate) struct Ufw {
     /// The saved rules, each as the arguments that add it.
     rules: Vec<String>,
+    /// Those that `setup` has added.
+    own_rules: Vec<String>,
     /// The verbose status, which has the ports of application profiles, even of those that were removed.
     status: String,
 }
@@ -27,7 +29,9 @@ impl Ufw {
 
     fn parse(listing: &str, status: String) -> Self {
         let rules = listing.lines().filter_map(|line| line.strip_prefix("ufw ")?.split(" comment ").next());
-        Self { rules: rules.map(str::to_owned).collect(), status }
+        let own_rules =
+            listing.lines().filter_map(|line| line.strip_prefix("ufw ")?.strip_suffix(" comment 'overlayd'"));
+        Self { rules: rules.map(str::to_owned).collect(), own_rules: own_rules.map(str::to_owned).collect(), status }
     }
 
     pub(super) fn open(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) {
@@ -39,11 +43,17 @@ impl Ufw {
                 needed.push(format!("allow {port}"));
             }
         }
-        needed.extend(["in", "out"].map(|side| format!("route allow {side} on {}", needs.interface)));
+        let into_overlay = format!("allow out on {}", needs.interface);
+        needed.push(format!("route allow in on {}", needs.interface));
+        needed.extend(needs.prefixes.iter().map(|prefix| format!("route {into_overlay} from {prefix}")));
         needed.extend(needs.addresses.iter().map(|address| format!("allow to {address}")));
 
         needed.retain(|rule| !self.rules.contains(rule));
         plan.commands.extend(needed.iter().map(|rule| format!("ufw {rule} comment overlayd")));
+        // Up to 0.6.0, `setup` added this rule, which opens every published port.
+        if self.own_rules.contains(&format!("route {into_overlay}")) {
+            plan.commands.push(format!("ufw route delete {into_overlay}"));
+        }
     }
 
     fn effect(&self, rule: &str, port: FirewallPort) -> Option<RuleEffect> {
@@ -101,6 +111,18 @@ mod tests {
             assert_eq!(rest.commands, all[done..]);
             assert!(rest.reminders.is_empty());
         }
+    }
+
+    #[test]
+    fn own_rule_that_opens_every_published_port_is_replaced_and_the_owners_stays() {
+        let routes =
+            |listing| Vec::from_iter(plan(listing).commands.into_iter().filter(|line| line.contains(" out on ")));
+        let narrow = "ufw route allow out on overlay0 from 10.52.0.0/24 comment overlayd";
+        assert_eq!(routes("ufw route allow out on overlay0"), [narrow]);
+        assert_eq!(
+            routes("ufw route allow out on overlay0 comment 'overlayd'"),
+            [narrow, "ufw route delete allow out on overlay0"]
+        );
     }
 
     #[test]
