@@ -139,7 +139,9 @@ pub(crate) fn read_file(source: &mut TomlSource<'_>) -> RawFile {
         node,
         overlay,
         paths,
-        plumbing: HostPlumbingConfig::read(source, &mut root, &mut origins),
+        plumbing: HostPlumbingConfig::read_with(source, &mut root, &mut origins, |_, section| {
+            section.retire("shortcut")
+        }),
         members: root.tables(source, "member").into_iter().map(|section| member(source, section)).collect(),
         peers: root.tables(source, "peer").into_iter().map(|section| peer(source, section)).collect(),
         policy: PolicySet::read(source, &mut root, &mut origins),

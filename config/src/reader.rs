@@ -304,6 +304,13 @@ impl<'t> TomlSection<'t> {
         })
     }
 
+    /// Accepts a key that stored files may have, and that no longer has any effect.
+    pub(crate) fn retire(&mut self, key: &'static str) {
+        if self.table.is_some_and(|table| table.get(key).is_some()) {
+            self.known.insert(key);
+        }
+    }
+
     /// Reports every key that was never asked for.
     pub(crate) fn finish(self, source: &mut TomlSource<'_>) {
         let Some(table) = self.table else { return };

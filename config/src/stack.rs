@@ -72,10 +72,10 @@ mod tests {
 
     #[test]
     fn later_file_overrides_single_keys() {
-        let first = "[plumbing]\nshortcut = false\ntrusted_interfaces = ['a', 'b']\n[log]\nlevel = 'warn'";
+        let first = "[plumbing]\nshortcut = false\ngroup = 7\ntrusted_interfaces = ['a', 'b']\n[log]\nlevel = 'warn'";
         let second = "\u{feff}# from Windows\r\nplumbing.trusted_interfaces = ['c*']\r\n";
         let config = Config::parse(&joined(&[first, second, ""]).unwrap(), "all").unwrap();
-        assert_eq!((config.plumbing.shortcut, config.plumbing.trusted_interfaces), (false, vec!["c*".to_owned()]));
+        assert_eq!((config.plumbing.group, config.plumbing.trusted_interfaces), (7, vec!["c*".to_owned()]));
         assert_eq!(config.log.level, crate::LogLevel::Warn);
         assert_eq!(joined(&[first]).unwrap(), first);
     }

@@ -58,7 +58,14 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &NatTarget, owner:
     let mut published: Vec<PublishedPort> = Vec::new();
     let mut host_port = port.port;
     for target in targets {
-        let request = PublishRequest { owner: owner.to_owned(), host_ip: port.ip, host_port, protocol, target };
+        let request = PublishRequest {
+            owner: owner.to_owned(),
+            host_ip: port.ip,
+            host_port,
+            protocol,
+            target,
+            awaits_address: false,
+        };
         match context.call(call::nat::Publish(request)) {
             Ok(ports) => {
                 published.extend(ports);
@@ -175,10 +182,8 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
 fn table(ports: &[PublishedPort], containers: &LocalContainers) -> TextTable {
     let mut table = TextTable::new(&["PORT", "TARGET", COLUMN, "ENDPOINT", "OWNER"]);
     for port in ports {
-        let any = if port.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-        let host = SocketAddr::new(port.host_ip.unwrap_or(any), port.host_port);
         table.row(vec![
-            format!("{host}/{}", port.protocol),
+            format!("{}/{}", port.listen_address(), port.protocol),
             port.target.to_string(),
             containers.name_by_address(port.target.ip()).unwrap_or_default(),
             port.endpoint.clone().unwrap_or_else(|| "-".to_owned()),

@@ -428,14 +428,6 @@ section! {
             applies: Restart,
             manual: "On a Kubernetes node, accept the overlay's packets in iptables' `FORWARD` chain if that drops them.",
         }
-        /// Whether containers' packets to and from the overlay skip the host's IP stack.
-        shortcut: bool {
-            format: Boolean,
-            default: true, // small packets cost a third less
-            applies: Restart,
-            manual: "Let container traffic skip the host's IP stack. Turn it off to have [other \
-                firewalls](../guide/firewalls.md) see it.",
-        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::{MESH_NEEDED_FILE, PROXY_NEEDED_FILE, TakeOver};
+use overlay_plumbing::PlumbingHandle;
 use overlay_routing::gossip::PresenceReport;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use crate::process::shutdown::ShutdownMode;
 use crate::process::signals::{SignalAction, monotonic, notify};
 use crate::state::fast_path;
 use crate::storage::save_boot_epoch;
-use crate::take_over::{HandOverClient, HandOverPlan, Successor};
+use crate::take_over::{HandOverClient, HandOverPlan, Probation, Successor};
 
 /// If the whole service stops during probation, the predecessor commits within this time. It is then this daemon that announces the stop.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
@@ -136,10 +137,26 @@ fn yield_identity(process: &ProcessState, refusal: ApiError) -> NextState {
 
 async fn start_writers(process: &ProcessState, running: &mut RunningMember) {
     running.start_writers(process).await;
+    fail_closed_after_commit(running.parts.plumbing.clone(), process.probation.clone());
     process.duplicates.note_started();
     crate::process::last_good::save(&running.parts.settings.file_text.lock());
     running.parts.events.info("started", None, format!("overlayd {} is up", crate::process::release::software()));
     notify(&[NotifyState::Ready]);
+}
+
+/// Lets the plumbing drop unmarked packets once no predecessor can take the host back, since that may set no marks.
+fn fail_closed_after_commit(plumbing: PlumbingHandle, probation: Option<Arc<Probation>>) {
+    tokio::spawn(async move {
+        if let Some(probation) = probation {
+            probation.committed().await;
+        }
+        let allowed = plumbing.change(async |plumber| {
+            plumber.allow_failing_closed();
+            Ok(())
+        });
+        // It fails only if the daemon is stopping.
+        let _ = allowed.await;
+    });
 }
 
 /// Stops the tasks, then the packet path. The plumbing is removed only if this host leaves the cluster.

@@ -48,7 +48,6 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         },
         is_node: config.node.is_kubernetes_node,
         opens_forward_chain: config.node.is_kubernetes_node && plumbing.open_forward_chain,
-        shortcut: plumbing.shortcut,
         underlay_tracking: UnderlayTracking::Skip,
         listen_port: config.overlay.listen_port,
         state_dir: config.paths.state_dir.clone(),

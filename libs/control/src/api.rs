@@ -59,8 +59,8 @@ pub use dns::{DnsRequest, DnsStatus};
 pub use dry_run::{DryRunEffect, DryRunFlow, DryRunRequest, DryRunResult};
 pub use edge::{EdgeAddress, EdgeReport, EdgeRequest, EgressInfo, LocalEdgeRole};
 pub use endpoint::{
-    CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, MAX_POD_WAIT,
-    PODMAN_OWNER, cni_container, link_alias,
+    CNI_OWNER, DOCKER_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange,
+    MAX_POD_WAIT, PODMAN_OWNER, cni_container, link_alias,
 };
 pub use engine::{EngineReport, OmittedPart, StoppedContainer};
 pub use error::{ApiError, Problem};
@@ -86,7 +86,10 @@ pub use mesh::{
     MESH_NAME, MESH_NEEDED_FILE, MeshProxyRequest, MeshRequest, MeshRules, MeshRunState, MeshService, MeshServiceInfo,
     MeshStats, MeshStatus, MeshTables, MeshUpdate, TicketInfo, caller_key,
 };
-pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
+pub use nat::{
+    MAX_PUBLISHED_PORTS, NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, RELAY_MARK,
+    RELAY_SOURCE, UnknownProtocol,
+};
 pub use network::{
     DoctorMode, DomainTest, Event, Finding, FindingStatus, FlowInfo, FlowSelector, KubernetesNames, PingProgress,
     PingReply, PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, RefusedRoute, RefusingMember, RouteAdded,

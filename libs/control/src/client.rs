@@ -256,7 +256,7 @@ impl ControlClient {
 
     fn write(&mut self, frame: &RequestFrame) -> Result<(), ControlError> {
         let max_bytes = match &frame.request {
-            Request::Definition(_) => MAX_DEFINITION_REQUEST_BYTES,
+            Request::Definition(_) | Request::Nat(_) => MAX_DEFINITION_REQUEST_BYTES,
             Request::Assess { request, .. } if matches!(**request, Request::Definition(_)) => {
                 MAX_DEFINITION_REQUEST_BYTES
             }

@@ -507,12 +507,12 @@ problem_codes! {
     WorkersLate "WORKERS_LATE" Fallback Flows
         "Yes, with delays. This status lacks the filter's drop counters."
         "Try again. If it persists, check the host's load.";
-    ForwardingKept "FORWARDING_KEPT" Fallback Flows
-        "Yes, but the host also [routes for others](../guide/firewalls.md#forwarding)."
-        "Remove the file shown and reboot, or rename it to keep that.";
-    RulesBypassed "RULES_BYPASSED" Fallback Flows
-        "Yes, also from senders that a rule of the host's firewall bans."
-        "Move the rules with the comment `overlayd` behind that rule.";
+    FlushUnguarded "FLUSH_UNGUARDED" Fallback Flows
+        "Yes, but `nft flush ruleset` would [open the host](requirements.md#a-flushed-ruleset) until the daemon has restored its tables."
+        "Use a kernel with `xfrm_user`, `sch_ingress` and `cls_bpf`.";
+    PortAddressMissing "PORT_ADDRESS_MISSING" Fallback Flows
+        "Yes, but a port is published on an address that the host does not have at the moment."
+        "Bring that address up. The port then answers by itself.";
     SiteGuardKept "SITE_GUARD_KEPT" Host Flows
         "Yes, but a name [keeps the guard](sites.md#guard-persistence) of a container that has stopped or lost it. It is listed under `warnings`."
         "Start that container. If the name may do without the guard, run `overlayctl site forget NAME`.";

@@ -25,6 +25,9 @@ pub enum PlumbingError {
     /// The netlink socket could not be opened.
     #[error("cannot open a netlink socket: {0}")]
     NetlinkSocket(#[source] io::Error),
+    /// An XFRM policy or a filter on a link could not be removed.
+    #[error("cannot remove what keeps the host closed without its nft tables: {0}")]
+    FailClosed(#[source] io::Error),
     /// The TUN device does not exist.
     #[error("interface {0} does not exist")]
     InterfaceMissing(String),
@@ -243,7 +246,7 @@ impl PlumbingError {
             Self::Netlink { source, .. } if errno(source) == Some(libc::EPERM) => {
                 "give overlayd CAP_NET_ADMIN (the shipped overlayd.service does) and restart it".into()
             }
-            Self::Netlink { .. } | Self::NetlinkSocket(_) => {
+            Self::Netlink { .. } | Self::NetlinkSocket(_) | Self::FailClosed(_) => {
                 "see `journalctl -u overlayd`; run `overlayctl doctor`".into()
             }
             Self::InterfaceMissing(_) => {

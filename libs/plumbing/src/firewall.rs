@@ -10,6 +10,7 @@ pub mod legacy;
 pub mod opening;
 pub mod refusals;
 pub mod saved;
+pub(crate) mod skipped;
 pub mod sources;
 
 use std::cell::RefCell;
@@ -60,6 +61,11 @@ impl ForeignChain<'_> {
 
     fn is_legacy(&self) -> bool {
         self.table.name == legacy::TABLE
+    }
+
+    /// Whether it is the forward chain that `iptables` keeps in nftables.
+    fn is_of_iptables(&self) -> bool {
+        self.table.family != "inet" && (self.table.name, self.name) == ("filter", "FORWARD")
     }
 
     /// The program that changes this chain, if it is one of iptables.
@@ -152,7 +158,10 @@ pub fn suspects(chains: &str, ours: &str, hooks: &[&str]) -> Result<String, Plum
     let may_drop = |chain: &NftChain<'_>| {
         let is_refusal = |word: &&str| matches!(*word, "drop" | "reject" | "REJECT" | "DOCKER-USER");
         let has_refusals = chain.hook == Some("forward") && chain.rules.iter().flatten().any(is_refusal);
-        chain.drops_by_default() || sources::is_checked_by(chain) || has_refusals
+        // kube-proxy's table is huge, and looks only at new connections. Containers' packets are not tracked.
+        let mut general = chain.rules.iter().filter(|rule| !rule.starts_with(&["ct", "state", "new"]));
+        let may_be_skipped = chain.hook != Some("input") && general.any(|rule| may_act(rule));
+        chain.drops_by_default() || sources::is_checked_by(chain) || has_refusals || may_be_skipped
     };
     let tables = ruleset::tables(chains);
     let mut text = legacy::listing();
@@ -168,6 +177,12 @@ pub fn suspects(chains: &str, ours: &str, hooks: &[&str]) -> Result<String, Plum
         }
     }
     Ok(text)
+}
+
+/// Whether a rule may do more to a packet than count or accept it, by itself or in another chain.
+fn may_act(rule: &[&str]) -> bool {
+    rule.iter().any(|word| matches!(*word, "drop" | "reject" | "jump" | "goto" | "vmap"))
+        || ruleset::position_of_effect(rule).is_some()
 }
 
 fn list(what: &str) -> Result<String, PlumbingError> {

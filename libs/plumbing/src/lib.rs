@@ -11,6 +11,7 @@ pub mod attachment;
 pub mod desired;
 pub mod endpoint;
 mod error;
+mod fail_closed;
 pub mod firewall;
 mod flannel;
 pub mod foreign_rules;
@@ -139,8 +140,6 @@ pub struct PlumbingConfig {
     pub is_node: bool,
     /// Whether iptables' `FORWARD` chain is opened for the overlay if it drops its packets.
     pub opens_forward_chain: bool,
-    /// Whether containers' packets to and from the overlay skip the host's IP stack, see [`tables::shortcut`].
-    pub shortcut: bool,
     /// Tracking of our own underlay datagrams while no other firewall needs it.
     pub underlay_tracking: UnderlayTracking,
     /// UDP port of the underlay.

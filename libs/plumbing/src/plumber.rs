@@ -9,12 +9,14 @@ mod audit;
 mod edge;
 mod endpoints;
 mod external;
+mod fail_closed;
 mod firewalls;
 pub(super) mod footprint;
 mod foreign_bridges;
 mod guards;
 mod links;
 mod outcome;
+mod port_requests;
 mod publish;
 mod routing;
 mod settings;
@@ -26,8 +28,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use overlay_control::api::{EndpointRequest, LabelChange, PortSelector, Problem, PublishRequest, PublishedPort};
-use overlay_dataplane::{HostPolicy, PublishedPortTable};
+use overlay_control::api::{EndpointRequest, LabelChange, Problem};
+use overlay_dataplane::HostPolicy;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::underlay::DirectPorts;
@@ -37,6 +39,7 @@ pub(super) use self::addresses::OwnNetworks;
 use self::edge::EdgeReconciler;
 use self::endpoints::EndpointManager;
 use self::external::ExternalPortReconciler;
+use self::fail_closed::FailClosedReconciler;
 use self::firewalls::{FeaturesInUse, ForeignFirewalls};
 use self::footprint::FootprintStore;
 use self::foreign_bridges::ForeignBridges;
@@ -44,7 +47,7 @@ use self::guards::{GuardInputs, GuardReconciler};
 use self::links::{LinkReconciler, VethSpec};
 pub use self::outcome::ReconcileOutcome;
 pub(super) use self::outcome::ReconcileScope;
-use self::publish::{PortPublisher, PublishTargets, SourceRestrictions};
+use self::publish::PortPublisher;
 use self::routing::RouteReconciler;
 use self::settings::KernelSettings;
 use self::shortcut::ShortcutReconciler;
@@ -53,11 +56,8 @@ use crate::desired::VethAttachment;
 use crate::interfaces::{HostInterface, conflicting_tunnels};
 use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{HostLink, RouteNetlink};
-use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::tables::edge::EdgeRules;
-use crate::tables::external_ports::ExternalPort;
-use crate::tables::host_policy::PublishedPortCallers;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
 /// The host plumbing of one daemon, in the network namespace of the thread that made it.
@@ -74,6 +74,7 @@ pub struct Plumber {
     external: ExternalPortReconciler,
     edge: EdgeReconciler,
     shortcut: ShortcutReconciler,
+    fail_closed: FailClosedReconciler,
     settings: KernelSettings,
     firewalls: ForeignFirewalls,
     foreign_bridges: ForeignBridges,
@@ -124,6 +125,7 @@ impl Plumber {
             external: ExternalPortReconciler::new(config.clone()),
             edge: EdgeReconciler::new(config.clone()),
             shortcut: ShortcutReconciler::new(config.clone(), kernel.clone()),
+            fail_closed: FailClosedReconciler::new(config.clone()),
             firewalls: ForeignFirewalls::new(config.clone()),
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
             full_scope_problems: Vec::new(),
@@ -206,6 +208,7 @@ impl Plumber {
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
         }
+        self.reconcile_fail_closed(scope, &links, &mut outcome);
         self.reconcile_veths(&links, &unchecked, &mut outcome).await;
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
         if is_full && self.guards.are_active() && !self.links.has_unguarded() {
@@ -220,6 +223,7 @@ impl Plumber {
             self.rule_conflicts = conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]);
         }
         outcome.problems.extend(self.rule_conflicts.iter().cloned());
+        outcome.problems.extend(self.publisher.missing_address_problem(scope).await);
         outcome.problems.extend(self.routing.overlap_problems());
         outcome.problems.extend(self.routing.shadowed_prefix_problems());
         self.cached = (!outcome.has_failed).then_some(CachedHostState { links, has_host_networks });
@@ -234,7 +238,7 @@ impl Plumber {
         outcome: &mut ReconcileOutcome,
     ) {
         self.guards.reconcile_bridge_guard(scope, attachments, outcome);
-        if self.publisher.ports().next().is_some() {
+        if self.publisher.ports().next().is_some() || self.guards.has_callers() {
             self.guards.set_callers(self.callers());
         }
         self.guards.reconcile_host_policy(scope, outcome);
@@ -253,6 +257,48 @@ impl Plumber {
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
         self.external.reconcile(scope, self.routing.host_addresses(), outcome);
+    }
+
+    /// Installs what drops unmarked packets. A new link gets its filters while it is down, because adding them can lose a packet.
+    fn reconcile_fail_closed(&mut self, scope: ReconcileScope, links: &[HostLink], outcome: &mut ReconcileOutcome) {
+        let is_full = scope == ReconcileScope::Everything;
+        if is_full && self.guards.are_active() {
+            self.fail_closed.reconcile_policies(&self.foreign_bridges.transit().overlay_only_families, outcome);
+        }
+
+        let unchecked: BTreeMap<&str, &HostLink> =
+            links.iter().filter(|link| is_full || !link.up).map(|link| (link.name.as_str(), link)).collect();
+        for lease in self.endpoints.leases().all_live().filter(|lease| self.guards.are_active_for(lease)) {
+            if let Some(link) = unchecked.get(lease.host_ifname.as_str()) {
+                self.fail_closed.plan(lease, link);
+            }
+        }
+        if scope != ReconcileScope::Changes {
+            self.fail_closed.retain_links(links);
+        }
+        self.filter_links();
+    }
+
+    /// Lets the host fail closed from now on. Call it once no predecessor can take the host back.
+    pub fn allow_failing_closed(&mut self) {
+        self.fail_closed.allow();
+        let mut outcome = ReconcileOutcome::default();
+        if self.guards.are_active() {
+            self.fail_closed.reconcile_policies(&self.foreign_bridges.transit().overlay_only_families, &mut outcome);
+        }
+        self.filter_links();
+    }
+
+    /// The time for [`Self::filter_links`]. The last run's shortcut may set no marks, so that must have been replaced.
+    pub(crate) fn link_filters_due(&self) -> Option<std::time::Instant> {
+        self.fail_closed.next_due().filter(|_| !self.shortcut.is_adopted())
+    }
+
+    /// Attaches the filters of links that are due.
+    pub(crate) fn filter_links(&mut self) {
+        if self.link_filters_due().is_some() {
+            self.fail_closed.filter_links();
+        }
     }
 
     /// Sets up the `unchecked` veths.
@@ -468,10 +514,10 @@ impl Plumber {
         self.shortcut.disabled_reason()
     }
 
-    /// The fallback of a shortcut that the kernel has refused. It is installed outside reconciles, so they do not report it.
+    /// The fallbacks of a shortcut or of filters that the kernel has refused. Those are installed outside reconciles, which do not report them.
     #[must_use]
-    pub(crate) fn shortcut_fallback(&self) -> Option<Problem> {
-        self.shortcut.fallback_problem()
+    pub(crate) fn fallbacks(&self) -> Vec<Problem> {
+        self.shortcut.fallback_problem().into_iter().chain(self.fail_closed.fallback_problem()).collect()
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
@@ -667,126 +713,5 @@ impl Plumber {
     /// When there is no such endpoint, or the change cannot be saved.
     pub fn set_dns_servers(&mut self, endpoint: &str, servers: &[IpAddr]) -> Result<bool, PlumbingError> {
         self.endpoints.set_dns_servers(endpoint, servers)
-    }
-}
-
-// Published ports.
-impl Plumber {
-    /// Publishes several ports together, and returns each with whether it is new. Repeating a request gives the same answer. If an
-    /// engine asks for a port again with another link of the same container, the port moves to that link. `beside` has the inodes of
-    /// the caller's own sockets, which are not a conflict.
-    ///
-    /// # Errors
-    /// When a request is invalid, its port is in use, or the kernel refuses; then nothing has changed.
-    pub async fn publish(
-        &mut self,
-        requests: &[PublishRequest],
-        beside: &[u64],
-    ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
-        // The rules on a port's callers come before the port.
-        if self.guards.set_callers(self.callers()) {
-            self.guards.apply_host_policy(&self.guards.policy().clone())?;
-        }
-        let restrictions = self.restrictions();
-        let targets = PublishTargets {
-            leases: self.endpoints.leases(),
-            names: self.endpoints.names(),
-            learned: self.routing.learned(),
-        };
-        let ports = self.publisher.publish(requests, beside, targets, &restrictions).await?;
-        if ports.iter().any(|(_, is_new)| *is_new) {
-            self.reconcile(ReconcileScope::Changes).await;
-        }
-        Ok(ports)
-    }
-
-    /// Removes the ports that a selector matches, and returns them.
-    ///
-    /// # Errors
-    /// When the selector is empty, or the change cannot be saved.
-    pub async fn unpublish(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
-        let restrictions = self.restrictions();
-        let gone = self.publisher.unpublish(selector, &restrictions)?;
-        if !gone.is_empty() {
-            self.reconcile(ReconcileScope::Routing).await;
-        }
-        Ok(gone)
-    }
-
-    /// Lists every published port.
-    #[must_use]
-    pub fn published(&self) -> Vec<PublishedPort> {
-        self.publisher.ports().cloned().collect()
-    }
-
-    /// Returns where a NodePort or an external address of a Service leads.
-    #[must_use]
-    pub fn external_port_target(
-        &self,
-        protocol: overlay_wire::kubernetes::ServiceProtocol,
-        to: std::net::SocketAddr,
-    ) -> Option<crate::tables::external_ports::ExternalPortTarget> {
-        self.external.destination(protocol, to, self.routing.host_addresses())
-    }
-
-    /// Returns all external ports of services that the kernel has.
-    #[must_use]
-    pub fn external_ports(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
-        self.external.active()
-    }
-
-    /// Returns the packet path's view of the published ports.
-    #[must_use]
-    pub fn published_port_table(&self) -> PublishedPortTable {
-        self.publisher.openings()
-    }
-
-    /// The daemon's own servers that containers' queries are redirected to.
-    #[must_use]
-    pub fn servers(&self) -> &[OwnServer] {
-        self.publisher.servers()
-    }
-
-    /// Redirects containers' queries for this host to the daemon's own servers.
-    pub(crate) async fn set_servers(&mut self, servers: Vec<OwnServer>) {
-        self.publisher.set_servers(servers);
-        // DNS queries are dropped until the new rules are in place. After that, one on an old flow would be refused.
-        self.publisher.forget_earlier_servers();
-        self.reconcile(ReconcileScope::Routing).await;
-        self.publisher.forget_earlier_servers();
-    }
-
-    pub(crate) fn device_addresses(&self) -> BTreeMap<IpAddr, String> {
-        self.addresses.plugin_reservations().of_devices()
-    }
-
-    fn callers(&self) -> PublishedPortCallers {
-        let external_ports = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
-        let public = external_ports.filter_map(|(protocol, external_port)| match external_port {
-            ExternalPort::Address(at) if !self.config.is_node => Some((protocol.number(), *at)),
-            _ => None,
-        });
-        let is_behind = |address| self.routing.learned().announced.iter().any(|prefix| prefix.contains(address));
-        let behind = self.publisher.ports().filter(|port| is_behind(port.target.ip()));
-        PublishedPortCallers {
-            unmasked_bridges: self.foreign_bridges.dns_blocked().clone(),
-            public: public.collect(),
-            to_announced_networks: behind.map(|port| (port.protocol.number(), port.target)).collect(),
-        }
-    }
-
-    fn restrictions(&self) -> SourceRestrictions {
-        SourceRestrictions {
-            internal: self.addresses.internal_prefixes(&self.endpoints),
-            dns_blocked: self.foreign_bridges.dns_blocked().clone(),
-            spokes: self.routing.learned().spokes.clone(),
-            service_ports: self
-                .routing
-                .learned()
-                .external_ports
-                .as_ref()
-                .map(|ports| ports.taken_ports())
-                .unwrap_or_default(),
-        }
     }
 }

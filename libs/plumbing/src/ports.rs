@@ -13,12 +13,14 @@ pub(crate) use recent::{EndedPort, RecentPorts};
 pub(crate) use tracked::forget_of_any_protocol;
 pub use tracked::{KernelFlow, forget, visit_flows};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort};
+use overlay_control::api::{
+    DOCKER_OWNER, MAX_PUBLISHED_PORTS, PortProtocol, PortSelector, PublishRequest, PublishedPort,
+};
 use overlay_dataplane::{OpenPort, PublishedPortTable};
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +29,6 @@ use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
 
 const VERSION: u32 = 1;
-
-/// The most published ports. Each is a rule that every new connection to this host may have to pass.
-pub const MAX_PORTS: usize = 4096;
 
 /// The range searched when the caller names no port: the kernel's default ephemeral range.
 const FREE: std::ops::RangeInclusive<u16> = 32_768..=60_999;
@@ -56,6 +55,8 @@ struct PortsFile {
 pub(crate) struct PortStore {
     path: PathBuf,
     ports: Vec<PortPublication>,
+    /// The positions in `ports` of each port number.
+    by_number: BTreeMap<u16, Vec<usize>>,
     /// Those that ended with their link; not kept on disk.
     pub recent: RecentPorts,
 }
@@ -72,12 +73,17 @@ impl PortStore {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
-        Ok(Self { path, ports, recent: RecentPorts::default() })
+        Ok(Self { path, by_number: index(&ports), ports, recent: RecentPorts::default() })
     }
 
     /// Every published port, in the order they were added.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &PortPublication> + Clone {
         self.ports.iter()
+    }
+
+    /// The published ports with a number.
+    pub(crate) fn numbered(&self, number: u16) -> impl Iterator<Item = &PublishedPort> {
+        self.by_number.get(&number).into_iter().flatten().map(|at| &self.ports[*at].port)
     }
 
     /// The published port that equals a request, if any.
@@ -86,11 +92,10 @@ impl PortStore {
         let is_same = |port: &&PublishedPort| {
             port.owner == request.owner
                 && port.host_ip == host_ip
-                && port.host_port == request.host_port
                 && port.protocol == request.protocol
                 && port.target == request.target
         };
-        self.ports.iter().map(|one| &one.port).find(is_same)
+        self.numbered(request.host_port).find(is_same)
     }
 
     /// The published port that conflicts with a new one.
@@ -102,14 +107,11 @@ impl PortStore {
         protocol: PortProtocol,
         number: u16,
     ) -> Option<&PublishedPort> {
-        let overlaps = |port: &&PublishedPort| {
-            let addresses = match (port.host_ip, host_ip) {
-                (Some(theirs), Some(ours)) => theirs == ours,
-                _ => true,
-            };
-            port.protocol == protocol && port.host_port == number && port.target.is_ipv4() == ipv4 && addresses
+        let overlaps = |port: &&PublishedPort| match host_ip.filter(|ip| !ip.is_unspecified()) {
+            Some(ip) => port.listens_at(ip),
+            None => port.listen_address().is_ipv4() == ipv4,
         };
-        self.ports.iter().map(|one| &one.port).find(overlaps)
+        self.numbered(number).filter(|port| port.protocol == protocol).find(overlaps)
     }
 
     /// A free ephemeral port. The start of the search depends on the target.
@@ -127,12 +129,13 @@ impl PortStore {
             u32::try_from(self.ports.len()).unwrap_or_default().wrapping_mul(7919) + u32::from(request.target.port());
         let candidates = (0..count).map(|step| first + ((begin + step) % count) as u16);
         let is_unpublished = |number: &u16| {
-            self.conflicting_port(host_ip, request.target.is_ipv4(), request.protocol, *number).is_none()
+            self.conflicting_port(host_ip, host_ip.unwrap_or(request.target.ip()).is_ipv4(), request.protocol, *number)
+                .is_none()
         };
         candidates
             .filter(is_unpublished)
             .find(|number| !is_taken(*number))
-            .ok_or(PlumbingError::TooManyPorts(MAX_PORTS))
+            .ok_or(PlumbingError::TooManyPorts(MAX_PUBLISHED_PORTS))
     }
 
     /// Adds a port to this list, not to the file.
@@ -140,18 +143,22 @@ impl PortStore {
     /// # Errors
     /// When there are too many.
     pub(crate) fn add(&mut self, publication: PortPublication) -> Result<(), PlumbingError> {
-        if self.ports.len() >= MAX_PORTS {
-            return Err(PlumbingError::TooManyPorts(MAX_PORTS));
+        if self.ports.len() >= MAX_PUBLISHED_PORTS {
+            return Err(PlumbingError::TooManyPorts(MAX_PUBLISHED_PORTS));
         }
+        self.by_number.entry(publication.port.host_port).or_default().push(self.ports.len());
         self.ports.push(publication);
         Ok(())
     }
 
-    /// Removes ports from this list without saving it. Returns whether there were any.
-    pub(crate) fn withdraw(&mut self, is_selected: impl Fn(&PublishedPort) -> bool) -> bool {
-        let before = self.ports.len();
-        self.ports.retain(|one| !is_selected(&one.port));
-        self.ports.len() < before
+    /// Removes ports with a number from this list without saving it. Returns whether there were any.
+    pub(crate) fn withdraw(&mut self, number: u16, is_selected: impl Fn(&PublishedPort) -> bool) -> bool {
+        if !self.numbered(number).any(&is_selected) {
+            return false;
+        }
+        self.ports.retain(|one| one.port.host_port != number || !is_selected(&one.port));
+        self.by_number = index(&self.ports);
+        true
     }
 
     /// Replaces the ports with those of another list, and saves them.
@@ -178,10 +185,11 @@ impl PortStore {
         &mut self,
         keep: impl Fn(&PortPublication) -> bool,
     ) -> Result<Vec<PublishedPort>, PlumbingError> {
-        let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
-        if !gone.is_empty() {
-            self.replace(retained)?;
+        if self.ports.iter().all(&keep) {
+            return Ok(Vec::new());
         }
+        let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
+        self.replace(retained)?;
         Ok(gone.into_iter().map(|one| one.port).collect())
     }
 
@@ -189,6 +197,7 @@ impl PortStore {
         let file = PortsFile { version: VERSION, ports };
         let bytes = serde_json::to_vec_pretty(&file).expect("a list of ports serialises");
         write_durably(&self.path, &bytes)?;
+        self.by_number = index(&file.ports);
         self.ports = file.ports;
         Ok(())
     }
@@ -206,11 +215,13 @@ impl PortStore {
             .ports
             .iter()
             .map(|one| &one.port)
-            .filter(|port| port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip.is_loopback()));
-        let mut names: Vec<String> = reached
-            .flat_map(|port| {
+            .filter(|port| port.listen_address().is_ipv4() && port.host_ip.is_none_or(|ip| ip.is_loopback()));
+        let targets: BTreeSet<IpAddr> = reached.map(|port| port.target.ip()).collect();
+        let mut names: Vec<String> = targets
+            .iter()
+            .flat_map(|target| {
                 // The path to a container of this host leads through the TUN too, if a rule is about its requests.
-                let own = attachments.iter().find(|one| one.addresses.contains(&port.target.ip()));
+                let own = attachments.iter().find(|one| one.addresses.contains(target));
                 own.map(|own| own.interface().to_owned()).into_iter().chain([config.interface.clone()])
             })
             .collect();
@@ -218,6 +229,14 @@ impl PortStore {
         names.dedup();
         names
     }
+}
+
+fn index(ports: &[PortPublication]) -> BTreeMap<u16, Vec<usize>> {
+    let mut by_number: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
+    for (at, one) in ports.iter().enumerate() {
+        by_number.entry(one.port.host_port).or_default().push(at);
+    }
+    by_number
 }
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<PortPublication>, PlumbingError> {
@@ -238,7 +257,7 @@ pub fn published<'a>(
     let mut targets: Vec<(OpenPort, bool)> = Vec::new();
     let mut leads = BTreeMap::new();
     let mut underlay_leads = BTreeMap::new();
-    for port in ports {
+    for port in ports.filter(|port| !port.is_relayed()) {
         let own = host_addresses.iter().find(|own| own.is_ipv4() == port.target.is_ipv4());
         let key = own.map(|own| ((port.protocol.number(), *own, port.host_port), port.host_ip));
         underlay_leads.extend(key.map(|key| (key, port.target)));
@@ -257,13 +276,17 @@ pub fn published<'a>(
         .with_underlay_leads(underlay_leads)
 }
 
-/// The host address of a request, checked: `None` for every address of the family.
+/// The host address of a request, checked: `None` for every address of the target's family.
 ///
 /// # Errors
 /// When the address cannot be published on.
 pub fn host_address(request: &PublishRequest) -> Result<Option<IpAddr>, PlumbingError> {
     let refuse = |address, why| PlumbingError::PortAddress { address, why };
     let Some(ip) = request.host_ip else { return Ok(None) };
+    // Only the Docker plugin relays between the families.
+    if ip.is_ipv6() && request.target.is_ipv4() && request.owner.starts_with(DOCKER_OWNER) && !ip.is_multicast() {
+        return Ok(Some(ip));
+    }
     if ip.is_ipv4() != request.target.is_ipv4() {
         return Err(refuse(ip, "its family is not that of the target"));
     }
@@ -324,12 +347,12 @@ mod tests {
     }
 
     #[test]
-    fn port_after_the_4096th_is_refused() {
+    fn port_after_the_65536th_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let mut ports = PortStore::open(dir.path()).unwrap();
         let mut add = |port| ports.add(publication(None, port, "10.42.1.4:80", None));
-        (1..=4096).for_each(|port| add(port).unwrap());
-        assert!(matches!(add(4097), Err(PlumbingError::TooManyPorts(4096))));
+        (0..=u16::MAX).for_each(|port| add(port).unwrap());
+        assert!(matches!(add(1), Err(PlumbingError::TooManyPorts(65_536))));
     }
 
     #[test]
@@ -379,6 +402,7 @@ mod tests {
     #[test]
     fn addresses_that_cannot_be_published_on_are_refused() {
         let request = |host_ip: &str, target: &str| PublishRequest {
+            awaits_address: false,
             owner: "cli".into(),
             host_ip: Some(host_ip.parse().unwrap()),
             host_port: 1,
@@ -398,6 +422,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut ports = PortStore::open(dir.path()).unwrap();
         let request = PublishRequest {
+            awaits_address: false,
             owner: "cli".into(),
             host_ip: None,
             host_port: 0,

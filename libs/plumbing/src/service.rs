@@ -39,7 +39,10 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Least time between two reconciles caused by notifications.
 const MIN_GAP: Duration = Duration::from_secs(1);
 
-/// Least time between two reconciles caused by rules of a firewall that is in the way. Some programs change theirs all the time.
+/// The delay after the first change to another firewall's rules. It doubles while such changes continue.
+const FIRST_FOREIGN_GAP: Duration = Duration::from_millis(250);
+
+/// The limit of that delay while a firewall is in the way. Some programs change theirs all the time.
 const FOREIGN_GAP: Duration = Duration::from_secs(3);
 
 /// The same while no firewall is in the way. A reload may have removed the rules that admit the overlay.
@@ -125,7 +128,7 @@ pub struct PlumbingHandle {
     internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
     edge_rules: watched::Receiver<Arc<EdgeRules>>,
     firewall: watched::Receiver<()>,
-    shortcut: watched::Receiver<Option<Problem>>,
+    fallbacks: watched::Receiver<Vec<Problem>>,
     own_networks: OwnNetworks,
 }
 
@@ -139,7 +142,7 @@ struct PlumbingOutputs {
     internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
     edge_rules: watched::Sender<Arc<EdgeRules>>,
     firewall: watched::Sender<()>,
-    shortcut: watched::Sender<Option<Problem>>,
+    fallbacks: watched::Sender<Vec<Problem>>,
     /// Whether somebody else may have changed our nft tables since they were last compared.
     is_tampered: Arc<AtomicBool>,
 }
@@ -174,9 +177,9 @@ pub async fn start_with_services(
     let (send_attachments, attachments) = watched::channel(LocalAttachments::default());
     let (send_edge_rules, edge_rules) = watched::channel(Arc::default());
     let (send_firewall, firewall) = watched::channel(());
-    let (send_shortcut, shortcut) = watched::channel(None);
+    let (send_fallbacks, fallbacks) = watched::channel(Vec::new());
     let outputs = PlumbingOutputs {
-        shortcut: send_shortcut,
+        fallbacks: send_fallbacks,
         problems: Arc::clone(&problems),
         host_boundary: send_openings,
         names: send_names,
@@ -207,7 +210,7 @@ pub async fn start_with_services(
         internal_addresses,
         edge_rules,
         firewall,
-        shortcut,
+        fallbacks,
         own_networks,
     };
     Ok((handle, first, thread))
@@ -380,7 +383,7 @@ impl PlumbingHandle {
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let found = self.problems.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        found.into_iter().chain(self.shortcut.borrow().clone()).collect()
+        found.into_iter().chain(self.fallbacks.borrow().clone()).collect()
     }
 
     /// Removes everything from the host and ends the thread; for a host that leaves the cluster.
@@ -450,9 +453,11 @@ async fn serve(
     let mut retry_after = MIN_GAP;
     // The time to check whether another firewall's new rules have caused or ended a problem.
     let mut recheck: Option<Instant> = None;
+    let (mut last_recheck, mut foreign_gap) = (last, FIRST_FOREIGN_GAP);
     loop {
         let due = pending.map_or_else(|| Instant::now() + FULL_CHECK, |(at, _)| at);
         let quiet = plumber.idle_work_not_before().map_or(asked + IDLE_DELAY, |at| (asked + IDLE_DELAY).max(at.into()));
+        let filters_due = plumber.link_filters_due().map(Instant::from);
         tokio::select! {
             command = inbox.recv() => {
                 if !matches!(command, Some(PlumberCommand::Read(_))) {
@@ -480,8 +485,11 @@ async fn serve(
                     continue;
                 }
                 if change == KernelChange::ForeignRules {
-                    let gap = if plumber.has_firewall_problems() { FOREIGN_GAP } else { FOREIGN_GAP_WITHOUT_PROBLEMS };
-                    let at = Instant::now() + gap;
+                    if last_recheck.elapsed() > FOREIGN_GAP_WITHOUT_PROBLEMS {
+                        foreign_gap = FIRST_FOREIGN_GAP;
+                    }
+                    let limit = if plumber.has_firewall_problems() { FOREIGN_GAP } else { FOREIGN_GAP_WITHOUT_PROBLEMS };
+                    let at = Instant::now() + foreign_gap.min(limit);
                     recheck = Some(recheck.map_or(at, |planned| planned.min(at)));
                     continue;
                 }
@@ -495,6 +503,10 @@ async fn serve(
             () = sleep_until(quiet), if plumber.has_idle_work() => {
                 do_idle_work(&mut plumber, &mut firewall, outputs);
             }
+            () = sleep_until(filters_due.unwrap_or(due)), if filters_due.is_some() => {
+                plumber.filter_links();
+                send_if_changed(&outputs.fallbacks, plumber.fallbacks());
+            }
             () = sleep_until(due), if pending.is_some() => {
                 let scope = pending.take().map_or(ReconcileScope::Everything, |(_, scope)| scope);
                 reconcile(&mut plumber, scope, outputs).await;
@@ -506,7 +518,8 @@ async fn serve(
                 retry_after *= 2;
             }
             () = sleep_until(recheck.unwrap_or(due)), if recheck.is_some() => {
-                recheck = None;
+                (recheck, last_recheck) = (None, Instant::now());
+                foreign_gap = (foreign_gap * 2).min(FOREIGN_GAP_WITHOUT_PROBLEMS);
                 full.reset_immediately();
             }
             _ = full.tick() => {
@@ -524,7 +537,7 @@ fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, out
         plumber.note_firewall_change();
     }
     plumber.do_idle_work();
-    send_if_changed(&outputs.shortcut, plumber.shortcut_fallback());
+    send_if_changed(&outputs.fallbacks, plumber.fallbacks());
 }
 
 /// Changes nothing on the host until it is told to serve, and then catches up. Breaks if the thread is to end instead.
@@ -670,7 +683,7 @@ impl PlumbingOutputs {
                 devices: plumber.device_addresses(),
             },
         );
-        send_if_changed(&self.shortcut, plumber.shortcut_fallback());
+        send_if_changed(&self.fallbacks, plumber.fallbacks());
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.edge_rules, Arc::clone(plumber.edge_rules()));
         send_if_changed(&self.labels, plumber.labels());

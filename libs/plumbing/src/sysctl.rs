@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +25,6 @@ use crate::{PlumbingConfig, PlumbingError};
 const VERSION: u32 = 1;
 /// The value of `arp_ignore` with which a host answers for no address at all.
 const ARP_NEVER: u8 = 8;
-/// The file in which an upgrade leaves forwarding on for everybody.
-const KEPT_FORWARDING: &str = "/etc/sysctl.d/61-overlayd-forwarding.conf";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SysctlUndoFile {
@@ -107,14 +104,6 @@ impl Sysctl {
                     Err(_) => problems.push(not_set(&key, value)),
                 }
             }
-        }
-        if !config.is_node && Path::new(KEPT_FORWARDING).exists() {
-            problems.push(problem(
-                ProblemCode::ForwardingKept.name(),
-                "this host still forwards all traffic, as it did before an upgrade",
-                "the upgrade could not tell whether something else relies on that, so neighbours can route through this host",
-                format!("if nothing does, remove {KEPT_FORWARDING} and reboot; otherwise give that file another name"),
-            ));
         }
         if self.arp_ignore() == ARP_NEVER && uses(config, IpFamily::V4) {
             problems.push(problem(

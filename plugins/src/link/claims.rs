@@ -212,6 +212,7 @@ impl LinkShare<'_> {
     /// Services are registered even if a port is refused.
     fn grant(self, daemon: &mut DaemonSession) -> Result<(), ControlError> {
         let request = |(mapping, address): (HostPortMapping, IpAddr)| PublishRequest {
+            awaits_address: false,
             owner: self.link.owner.clone().unwrap_or_default(),
             host_ip: mapping.host_ip,
             host_port: mapping.host_port,

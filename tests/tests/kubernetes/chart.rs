@@ -115,13 +115,13 @@ fn schema_refuses_mistakes_and_names_them() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn configuration_becomes_toml_and_its_change_replaces_the_pods() {
-    let config = json!({ "limits": { "conntrack_entries": 2_000_000 }, "plumbing": { "shortcut": false, "trusted_interfaces": ["vpn*"] } });
+    let config = json!({ "limits": { "conntrack_entries": 2_000_000 }, "plumbing": { "group": 7, "trusted_interfaces": ["vpn*"] } });
     let Some(manifest) = render(&json!({ "nodes": { "a.example": config } })).map(Result::unwrap) else { return };
     let value_of = |manifest: &str, key: &str| -> String {
         serde_json::from_str(manifest.lines().find_map(|line| line.trim().strip_prefix(key)).unwrap()).unwrap()
     };
     let read = Config::parse(&value_of(&manifest, "node-a.example.toml:"), "values").unwrap();
-    assert_eq!((read.limits.conntrack_entries, read.plumbing.shortcut), (2_000_000, false));
+    assert_eq!((read.limits.conntrack_entries, read.plumbing.group), (2_000_000, 7));
     assert_eq!(read.plumbing.trusted_interfaces, ["vpn*"]);
     let aes = render(&json!({ "cipher": "aes-256-gcm" })).unwrap().unwrap();
     assert_eq!(Config::parse(&value_of(&aes, "values.toml:"), "values").unwrap().overlay.cipher.name(), "aes-256-gcm");

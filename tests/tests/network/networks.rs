@@ -386,6 +386,11 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
     within(&h1, "nft delete table bridge overlay");
     // Where br_netfilter is loaded, this one binds bridged packets a second time.
     within(&h1, "nft delete table inet overlay");
+    for link in
+        within(&h1, "ls /proc/sys/net/ipv4/conf").lines().filter(|name| name.starts_with("ov") && name.len() == 12)
+    {
+        within(&h1, &format!("tc qdisc del dev {link} clsact"));
+    }
     for (spoofed, to) in others.into_iter().zip([IpAddr::from(two.v4), two.v6.into()]) {
         let option = if spoofed.is_ipv6() { "nodad" } else { "" };
         within(&one.view, &format!("ip address add {spoofed} dev eth0 {option}"));

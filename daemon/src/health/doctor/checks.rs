@@ -4,7 +4,7 @@ use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{IpFamily, uses};
-use overlay_plumbing::firewall::forward::{BlockingChain, blocking_chains};
+use overlay_plumbing::firewall::forward::{BlockingChain, ForwardingHost, blocking_chains};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
@@ -105,7 +105,7 @@ fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<Doctor
         Some(Err(why)) => return vec![DoctorCheck::skipped(name, why.clone())],
         None => return vec![DoctorCheck::skipped(name, "the ruleset was not read")],
     };
-    let dropping = blocking_chains(&tables(ruleset), &config.nft_table, &config.interface);
+    let dropping = blocking_chains(&tables(ruleset), ForwardingHost::of(config));
     if dropping.is_empty() {
         return vec![DoctorCheck::ok(name, "no other firewall drops forwarded overlay packets")];
     }

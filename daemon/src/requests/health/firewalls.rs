@@ -13,6 +13,7 @@ use overlay_control::api::{PROXY_NAME, PortProtocol, Problem};
 use overlay_formats::ruleset::{self, ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
+use overlay_wire::Prefix;
 use overlay_wire::service::visitor::VisitorEntry;
 
 use crate::requests::endpoints::engines::is_of_docker;
@@ -73,6 +74,8 @@ struct NeededPorts {
     /// The name of the daemon's own tables.
     table: String,
     tun: String,
+    own_prefixes: Vec<Prefix>,
+    is_node: bool,
     /// The host's addresses outside the overlay, of one family.
     addresses: Vec<IpAddr>,
     underlay_port: u16,
@@ -146,8 +149,12 @@ impl FirewallReader {
             addresses.retain(IpAddr::is_ipv4);
         }
 
+        let host = self.plumbing.read(|plumber| (plumber.config().own_prefixes.clone(), plumber.config().is_node));
+        let (own_prefixes, is_node) = host.await.unwrap_or_default();
         let config = self.settings.config.load();
         NeededPorts {
+            own_prefixes,
+            is_node,
             table: config.plumbing.nft_table.clone(),
             tun: config.overlay.interface.clone(),
             addresses,
@@ -272,7 +279,7 @@ impl InputChain<'_> {
 
     /// The command that opens a port.
     fn open_port_command(&self, protocol: &str, port: u16) -> String {
-        let NftTable { family, name: table, chains } = self.table;
+        let NftTable { family, name: table, chains, .. } = self.table;
         if *table == "firewalld" {
             format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
         } else if chains.keys().any(|chain| chain.starts_with("ufw")) {
@@ -310,8 +317,10 @@ fn forwarding(
     needs: &NeededPorts,
     is_selected: impl Fn(&&NftTable<'_>) -> bool,
 ) -> Option<Problem> {
+    let NeededPorts { table, tun, own_prefixes, is_node, .. } = needs;
+    let host = forward::ForwardingHost { table, tun, own_prefixes, is_node: *is_node };
     let mut selected = tables.iter().filter(is_selected);
-    selected.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
+    selected.find_map(|table| forward::problems(std::slice::from_ref(table), host).pop())
 }
 
 #[cfg(test)]
@@ -326,6 +335,8 @@ mod tests {
         let needs = NeededPorts {
             table: "overlay".to_owned(),
             tun: "overlay0".to_owned(),
+            own_prefixes: vec!["10.42.1.0/24".parse().unwrap()],
+            is_node: false,
             addresses: vec![[192, 0, 2, 1].into()],
             underlay_port: 51821,
             dns_server: Some(([10, 42, 1, 1], 5353).into()),

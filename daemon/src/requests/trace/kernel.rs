@@ -153,13 +153,20 @@ impl PacketTracer {
         let outcome = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_local = tables.is_own_container(target.ip());
+        let is_relayed = target.is_ipv4() != packet.dst.is_ipv4();
         let (src, src_port) = match outcome {
             Some(OwnPortOutcome::Refused(refusal)) => {
                 return Some(ArrivalSteps::of(self.refusal_step(&called, target, refusal), None));
             }
+            Some(OwnPortOutcome::Served(text)) if is_relayed => {
+                return Some(ArrivalSteps::of(self.own_step("published", TraceOutcome::Pass, text.to_owned()), None));
+            }
             Some(OwnPortOutcome::Served(_)) => return None,
             Some(OwnPortOutcome::Redirected(translated)) => (translated.src, translated.src_port),
-            None if !is_local || packet.dst.is_loopback() => (self.own_prefix_address(1, packet.dst)?, packet.src_port),
+            None if is_relayed && !self.is_own(packet.src) => return None,
+            None if !is_local || is_relayed || packet.dst.is_loopback() => {
+                (self.own_prefix_address(1, target.ip())?, packet.src_port)
+            }
             None => (packet.dst, packet.src_port),
         };
         let text = format!("the port is published, and leads to {target}, which sees {src}");

@@ -15,6 +15,8 @@ use super::sender::SenderKind;
 use crate::health::doctor::outgoing_interfaces;
 use crate::requests::policy::OwnPortOutcome;
 
+const BY_RELAY: &str = "the port is published, and the Docker plugin relays it to the container's IPv4 address, if this host's own firewall admits it";
+
 impl PacketTracer {
     /// `None` for any other packet, and for those of the host itself and of its peers, which the kernel does not mask.
     pub(crate) async fn at_own_port(&self, called: &FlowTuple) -> Option<OwnPortOutcome> {
@@ -37,6 +39,9 @@ impl PacketTracer {
             let is_node = self.packet_path.shared.snapshot.load().tables.is_node;
             return (is_beside && !is_node).then_some(OwnPortOutcome::Served(BY_OWN_FIREWALL));
         };
+        if target.is_ipv4() != called.dst.is_ipv4() {
+            return Some(self.at_relayed_port(*called, target).await);
+        }
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
         let src = match sender {
             _ if !is_near => self.own_prefix_address(1, called.dst)?,
@@ -49,6 +54,13 @@ impl PacketTracer {
         let src_port = if src == called.src { called.src_port } else { called.src_port.max(TRANSLATOR_PORTS.end) };
         let redirected = FlowTuple { src, src_port, dst: target.ip(), dst_port: target.port(), ..*called };
         Some(refusal.map_or(OwnPortOutcome::Redirected(redirected), OwnPortOutcome::Refused))
+    }
+
+    /// The call of an IPv6 client other than this host to a port whose target has only IPv4.
+    async fn at_relayed_port(&self, called: FlowTuple, target: SocketAddr) -> OwnPortOutcome {
+        let refusal =
+            self.plumbing.read(move |plumber| plumber.host_policy().relayed_client_rules().refusal(&called, target));
+        refusal.await.ok().flatten().map_or(OwnPortOutcome::Served(BY_RELAY), OwnPortOutcome::Refused)
     }
 
     /// Network policies still apply to the queries of pods.
@@ -88,10 +100,7 @@ impl PacketTracer {
         let mut alike = ports
             .into_iter()
             .filter(|port| port.protocol.number() == called.protocol && port.host_port == called.dst_port);
-        let found = alike.find(|port| {
-            port.target.is_ipv4() == called.dst.is_ipv4() && port.host_ip.is_none_or(|own| own == called.dst)
-        });
-        found.map(|port| port.target)
+        alike.find(|port| port.listens_at(called.dst)).map(|port| port.target)
     }
 
     /// The step at which the policy refuses the real sender of a call that would lead to `target`.

@@ -37,8 +37,8 @@ impl PacketTracer {
         }
         let target = self.published_target(called).await?;
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
-        let src =
-            if is_near && !called.dst.is_loopback() { called.dst } else { self.own_prefix_address(1, called.dst)? };
+        let keeps_source = is_near && !called.dst.is_loopback() && called.dst.is_ipv4() == target.is_ipv4();
+        let src = if keeps_source { called.dst } else { self.own_prefix_address(1, target.ip())? };
         Some(OwnPortOutcome::Redirected(FlowTuple { src, dst: target.ip(), dst_port: target.port(), ..*called }))
     }
 

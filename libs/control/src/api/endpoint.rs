@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 
 /// The owner prefix of CNI networks.
 pub const CNI_OWNER: &str = "cni/";
+/// The owner prefix of everything that is created for Docker.
+pub const DOCKER_OWNER: &str = "docker/";
 /// The owner prefix of podman's netavark networks.
 pub const PODMAN_OWNER: &str = "podman/";
 /// The longest that a Kubernetes node waits for the labels of a pod before attaching it.

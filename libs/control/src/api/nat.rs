@@ -1,13 +1,20 @@
 //! Ports of this host that lead to a container, here or on another host.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
 use super::request_table::requests;
+
+/// The most published ports of a host. Each family counts, and so does each port of a range.
+pub const MAX_PUBLISHED_PORTS: usize = 65_536;
+/// The mark of the sockets by which a [relay](PublishedPort::is_relayed) calls containers.
+pub const RELAY_MARK: u32 = 0x4d00_0000;
+/// The source that those containers see: the IPv4 dummy address (RFC 7600, section 4.8), which lies in no local network.
+pub const RELAY_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
 /// A protocol with ports that can be published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -73,6 +80,9 @@ pub struct PublishRequest {
     pub protocol: PortProtocol,
     /// A container of this host, or another address of the overlay, with its port.
     pub target: SocketAddr,
+    /// Whether the host may still lack `host_ip`, as during its boot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_address: bool,
 }
 
 /// A published port.
@@ -94,11 +104,31 @@ pub struct PublishedPort {
     pub endpoint: Option<String>,
 }
 
+impl PublishedPort {
+    /// The address and port that clients call. An unspecified address stands for all of its family.
+    #[must_use]
+    pub fn listen_address(&self) -> SocketAddr {
+        let any = if self.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
+        SocketAddr::new(self.host_ip.unwrap_or(any), self.host_port)
+    }
+
+    /// Whether it leads IPv6 clients to an IPv4 address. The kernel cannot translate that, so the port's owner relays them.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        self.listen_address().is_ipv6() && self.target.is_ipv4()
+    }
+
+    /// Whether it takes the calls to an address of the host.
+    #[must_use]
+    pub fn listens_at(&self, address: IpAddr) -> bool {
+        let own = self.listen_address().ip();
+        own == address || own.is_unspecified() && own.is_ipv4() == address.is_ipv4()
+    }
+}
+
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let any = if self.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-        let host = SocketAddr::new(self.host_ip.unwrap_or(any), self.host_port);
-        write!(f, "{host}/{} to {}", self.protocol, self.target)
+        write!(f, "{}/{} to {}", self.listen_address(), self.protocol, self.target)
     }
 }
 
@@ -129,12 +159,7 @@ impl PortSelector {
     /// Whether the selector matches a published port.
     #[must_use]
     pub fn matches(&self, port: &PublishedPort) -> bool {
-        let address = match self.host_ip {
-            None => true,
-            Some(ip) if ip.is_unspecified() => port.host_ip.is_none() && ip.is_ipv4() == port.target.is_ipv4(),
-            Some(ip) => port.host_ip == Some(ip),
-        };
-        address
+        self.host_ip.is_none_or(|ip| ip == port.listen_address().ip())
             && self.owner.as_ref().is_none_or(|owner| *owner == port.owner)
             && self.host_port.is_none_or(|number| number == port.host_port)
             && self.protocol.is_none_or(|protocol| protocol == port.protocol)

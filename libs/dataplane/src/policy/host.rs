@@ -69,6 +69,7 @@ pub struct HostPolicy {
     confined: Vec<Prefix>,
     /// For the published ports that lead to this host's containers, and for those that lead elsewhere.
     senders: [SenderRules; 2],
+    relayed_clients: SenderRules,
     networks: NetworkCallers,
 }
 
@@ -113,6 +114,7 @@ impl HostPolicy {
         let ends = LocalEnds::new(set, hosts, containers);
         let awaited = &ends.awaited;
         policy.senders = SenderRules::for_local_and_remote_targets(set, &ends, self.is_node);
+        policy.relayed_clients = SenderRules::for_relayed_clients(set, &ends);
         let own: Vec<_> = containers.iter().filter_map(|it| hosts.identities()?.labels(it.host_address())).collect();
         let may_be_host = |selector: &Selector| match selector {
             Selector::Label { key, value } if !self.is_node => own.iter().any(|labels| labels.get(key) == Some(value)),
@@ -420,6 +422,12 @@ impl HostPolicy {
         &self.senders[1]
     }
 
+    /// The rules on the IPv6 clients of published ports that lead to IPv4 addresses.
+    #[must_use]
+    pub fn relayed_client_rules(&self) -> &SenderRules {
+        &self.relayed_clients
+    }
+
     /// Whether the host is a Kubernetes node.
     #[must_use]
     pub fn is_node(&self) -> bool {
@@ -429,7 +437,9 @@ impl HostPolicy {
     /// A policy that lets nothing pass.
     #[must_use]
     pub fn closed() -> Self {
-        Self { default: DefaultPolicy::Deny, ..Self::default() }
+        let without_rule = super::published::refusal_without_rule(None, DefaultPolicy::Deny);
+        let relayed_clients = SenderRules { rules: Vec::new(), without_rule };
+        Self { default: DefaultPolicy::Deny, relayed_clients, ..Self::default() }
     }
 
     /// The rules for flows in one direction, first match first.

@@ -84,6 +84,45 @@ impl SenderRules {
         both
     }
 
+    /// The rules for the IPv6 clients of ports that a relay leads to the IPv4 addresses of this host's containers.
+    pub(super) fn for_relayed_clients(set: &PolicySet, ends: &LocalEnds<'_, impl HostResolver>) -> Self {
+        let without_rule = published::refusal_without_rule(published_closed_rule(set), set.default);
+        // No proxy could check the requests of a relayed connection.
+        let checks_requests = |rule: &FilterRule| rule.options.http.is_some() && !rule.options.audit;
+        let action_of = |rule: &FilterRule| match checks_requests(rule) {
+            true => Some(FilterAction::Reject),
+            false => (!rule.leaves_connections()).then_some(rule.action),
+        };
+        let refuses = |rule: &FilterRule| action_of(rule).is_some_and(|action| action != FilterAction::Allow);
+        let length = match without_rule {
+            Some(_) => set.rules.len(),
+            None => set.rules.iter().rposition(refuses).map_or(0, |last| last + 1),
+        };
+
+        let mut rules = Vec::new();
+        for (number, rule) in (0u32..).zip(&set.rules[..length]).filter(|(_, rule)| !is_suspended(rule, ends.hosts)) {
+            let resolve =
+                |selector| if refuses(rule) { ends.resolve_with_awaited(selector) } else { ends.resolve(selector) };
+            let (Some(action), Some(from), Some(to)) = (action_of(rule), resolve(&rule.from), resolve(&rule.to)) else {
+                continue;
+            };
+            let to = within_containers(&to, ends.containers);
+            if from.has_family(false) && to.has_family(true) {
+                let rule = HostRule {
+                    number,
+                    action,
+                    protocol: rule.protocol,
+                    ports: merge_port_ranges(&rule.ports),
+                    from: from.minimal(),
+                    to: to.minimal(),
+                    options: rule.options.clone(),
+                };
+                rules.push(SenderRule { rule, destination: CallDestination::Target });
+            }
+        }
+        Self { rules, without_rule }
+    }
+
     fn add(
         &mut self,
         sender: &ResolvedSender<'_>,
@@ -208,6 +247,28 @@ mod tests {
             ("published closed\nallow tcp/80 from 10.42.1.4 to any", None),
         ] {
             assert_eq!([NEAR, FAR].map(|target| refused_by(rules, "10.42.1.4", target)), [expected; 2], "{rules}");
+        }
+    }
+
+    #[test]
+    fn relayed_client_is_judged_by_its_ipv6_address_and_the_ipv4_target() {
+        for (rules, is_refused) in [
+            ("", false),
+            ("deny tcp/80 from 2001:db8::/32 to 10.42.1.5", true),
+            ("deny tcp/80 from any to 10.42.1.6", false),
+            ("deny tcp/80 from 192.0.2.0/24 to any", false),
+            ("allow tcp/80 from any to any http GET", true),
+            ("allow tcp/80 from 10.42.0.0/16 to any\ndefault deny", true),
+            ("allow tcp/80 from 2001:db8::9 to 10.42.1.5\npublished closed", false),
+        ] {
+            let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
+            let called =
+                FlowTuple { src: ip("2001:db8::9"), dst: ip("2001:db8::1"), protocol: 6, src_port: 1, dst_port: 8080 };
+            assert_eq!(
+                policy.relayed_client_rules().refusal(&called, NEAR.parse().unwrap()).is_some(),
+                is_refused,
+                "{rules}"
+            );
         }
     }
 

@@ -2,8 +2,10 @@
 
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
+use overlay_wire::Prefix;
 
 use super::{COMMENT, FIREWALL, FirewallManager, ForeignChain, chains_at, problem};
+use crate::PlumbingConfig;
 
 /// Stands for the link of any container.
 pub(super) const CONTAINER: PacketInterface<'static> = PacketInterface::Named("ov0000000000");
@@ -52,17 +54,73 @@ pub struct BlockingChain {
     pub remedy: FirewallRemedy,
 }
 
+/// The facts about a host that decide what its forward chains must admit.
+#[derive(Debug, Clone, Copy)]
+pub struct ForwardingHost<'a> {
+    /// The name of the daemon's own tables.
+    pub table: &'a str,
+    /// The TUN device.
+    pub tun: &'a str,
+    /// The prefixes of its containers.
+    pub own_prefixes: &'a [Prefix],
+    /// Whether it is a Kubernetes node.
+    pub is_node: bool,
+}
+
+impl<'a> ForwardingHost<'a> {
+    /// The host with this configuration.
+    #[must_use]
+    pub fn of(config: &'a PlumbingConfig) -> Self {
+        Self {
+            table: &config.nft_table,
+            tun: &config.interface,
+            own_prefixes: &config.own_prefixes,
+            is_node: config.is_node,
+        }
+    }
+}
+
+/// Some packets that a remedy admits.
+#[derive(Debug, Clone, Copy, Default)]
+struct AdmittedPackets<'a> {
+    input: Option<&'a str>,
+    output: Option<&'a str>,
+    source: Option<Prefix>,
+    are_replies: bool,
+}
+
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
-pub fn blocking_chains(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<BlockingChain> {
-    let closed = closed_chains(tables, ours, tun);
-    let directions = [(Some(tun), None), (None, Some(tun))];
-    let mut all: Vec<BlockingChain> = closed
-        .map(|found| BlockingChain { chain: found.to_string(), remedy: remedy(&found, tun, &directions) })
-        .collect();
+pub fn blocking_chains(tables: &[NftTable<'_>], host: ForwardingHost<'_>) -> Vec<BlockingChain> {
+    let tun = host.tun;
+    let blocking = |found: ForeignChain<'_>| BlockingChain {
+        chain: found.to_string(),
+        remedy: remedy(&found, tun, &overlay_packets(&found, host)),
+    };
+    let mut all: Vec<BlockingChain> = closed_chains(tables, host.table, tun).map(blocking).collect();
     // ufw has a chain for each family and one command for both.
     all.dedup_by(|one, other| one.remedy == other.remedy);
     all
+}
+
+/// The packets that a chain has to admit for the overlay.
+///
+/// Calls from outside to published ports are not among them: the chain keeps those from an engine's own bridge too, until its owner
+/// opens them. Docker opens its ports itself, and Kubernetes expects the same of a node.
+fn overlay_packets<'a>(found: &ForeignChain<'_>, host: ForwardingHost<'a>) -> Vec<AdmittedPackets<'a>> {
+    let from_tun = AdmittedPackets { input: Some(host.tun), ..AdmittedPackets::default() };
+    let to_tun = AdmittedPackets { output: Some(host.tun), ..AdmittedPackets::default() };
+    if found.manager() == FirewallManager::Docker || host.is_node {
+        return vec![from_tun, to_tun];
+    }
+
+    let is_ufw = found.manager() == FirewallManager::Ufw;
+    let prefixes = host.own_prefixes.iter().filter(|own| is_ufw || found.table.sees(own.is_ipv4()));
+    let mut packets = vec![from_tun];
+    packets.extend(prefixes.map(|own| AdmittedPackets { source: Some(*own), ..to_tun }));
+    // ufw admits replies by itself.
+    packets.extend((!is_ufw).then_some(AdmittedPackets { are_replies: true, ..to_tun }));
+    packets
 }
 
 pub(super) fn closed_chains<'a>(
@@ -71,14 +129,6 @@ pub(super) fn closed_chains<'a>(
     tun: &'a str,
 ) -> impl Iterator<Item = ForeignChain<'a>> {
     dropping_chains(tables, ours).filter(move |found| !is_open(found, tun))
-}
-
-/// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that
-/// picks among them. A zone of firewalld picks by the ends of a packet alone, and those are known.
-#[must_use]
-pub(crate) fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
-    let admits = |word: &str| word == "accept" || word.starts_with("filter_FWD_");
-    dropping_chains(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
 }
 
 /// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
@@ -92,7 +142,7 @@ fn is_open(found: &ForeignChain<'_>, tun: &str) -> bool {
 
 /// Reports the [`blocking_chains`] as problems.
 #[must_use]
-pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Problem> {
+pub fn problems(tables: &[NftTable<'_>], host: ForwardingHost<'_>) -> Vec<Problem> {
     let to_problem = |BlockingChain { chain, remedy }| {
         // Under its unit the daemon may neither take the lock of the old iptables nor write ufw's files.
         let line = remedy.line();
@@ -105,7 +155,7 @@ pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Problem> 
             format!("{how}: {line}"),
         )
     };
-    blocking_chains(tables, ours, tun).into_iter().map(to_problem).collect()
+    blocking_chains(tables, host).into_iter().map(to_problem).collect()
 }
 
 /// Finds the chains that drop traffic between neighbours on a bridge. They see it only with `br_netfilter`.
@@ -115,13 +165,14 @@ pub(crate) fn bridge_problems<'a>(
     bridge: &'a str,
 ) -> impl Iterator<Item = Problem> {
     let link = PacketInterface::Named(bridge);
+    let bridged = AdmittedPackets { input: Some(bridge), output: Some(bridge), ..AdmittedPackets::default() };
     dropping_chains(tables, ours).filter(move |found| drops(found, link, link, ConntrackState::Untracked)).map(
         move |found| {
             problem(
                 FIREWALL,
                 format!("{found} drops packets between the containers on bridge {bridge}"),
                 "br_netfilter shows bridged packets to the firewall, which has no rule for them",
-                remedy(&found, bridge, &[(Some(bridge), Some(bridge))]).line(),
+                remedy(&found, bridge, &[bridged]).line(),
             )
         },
     )
@@ -175,36 +226,56 @@ fn has_rules_for(table: &NftTable<'_>, tun: &str, is_verdict: impl Fn(&str) -> b
     })
 }
 
-/// The remedy that admits the packets of an interface. Each of `directions` names an input interface, an output interface, or both.
-fn remedy(found: &ForeignChain<'_>, interface: &str, directions: &[(Option<&str>, Option<&str>)]) -> FirewallRemedy {
-    let matches = |[from, to]: [&'static str; 2]| {
-        directions.iter().map(move |(input, output)| {
-            let sides = [input.map(|name| format!("{from} {name}")), output.map(|name| format!("{to} {name}"))];
-            sides.into_iter().flatten().collect::<Vec<_>>().join(" ")
-        })
-    };
+impl AdmittedPackets<'_> {
+    /// The match in a firewall's own words, given those for the input, the output and replies.
+    fn describe(&self, [input, output, replies]: [&str; 3], source: impl Fn(Prefix) -> String) -> String {
+        let parts = [
+            self.input.map(|name| format!("{input} {name}")),
+            self.output.map(|name| format!("{output} {name}")),
+            self.source.map(source),
+            self.are_replies.then(|| replies.to_owned()),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    fn for_iptables(&self) -> String {
+        self.describe(["-i", "-o", "-m conntrack --ctstate RELATED,ESTABLISHED"], |own| format!("-s {own}"))
+    }
+
+    fn for_nft(&self) -> String {
+        let source = |own: Prefix| format!("{} saddr {own}", if own.is_ipv4() { "ip" } else { "ip6" });
+        self.describe(["iifname", "oifname", "ct state established,related"], source)
+    }
+
+    fn for_ufw(&self) -> String {
+        self.describe(["in on", "out on", ""], |own| format!("from {own}"))
+    }
+}
+
+/// The remedy that admits these packets of an interface.
+fn remedy(found: &ForeignChain<'_>, interface: &str, packets: &[AdmittedPackets<'_>]) -> FirewallRemedy {
     let iptables = || {
         let chain = found.name;
         let add = found.end().map_or_else(|| format!("-A {chain}"), |index| format!("-I {chain} {}", index + 1));
         let rule =
             |verb: &str, on: &str| format!("{} {verb} {on} -m comment --comment {COMMENT} -j ACCEPT", found.iptables());
-        FirewallRemedy::Commands(
-            matches(["-i", "-o"]).map(|on| (rule(&add, &on), rule(&format!("-D {chain}"), &on))).collect(),
-        )
+        let pair = |on: String| (rule(&add, &on), rule(&format!("-D {chain}"), &on));
+        FirewallRemedy::Commands(packets.iter().map(AdmittedPackets::for_iptables).map(pair).collect())
     };
     match found.manager() {
         FirewallManager::Docker => iptables(),
-        FirewallManager::Other if found.is_legacy() => iptables(),
+        // iptables refuses to list a table of its own that has a match which only `nft` writes.
+        FirewallManager::Other if found.is_legacy() || found.is_of_iptables() => iptables(),
         FirewallManager::Other => {
             let index = found.end().map(|index| format!(" index {index}")).unwrap_or_default();
             FirewallRemedy::Rules {
                 place: found.chain_path() + &index,
-                matches: matches(["iifname", "oifname"]).collect(),
+                matches: packets.iter().map(AdmittedPackets::for_nft).collect(),
             }
         }
         FirewallManager::Ufw => {
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
-            FirewallRemedy::Commands(matches(["in on", "out on"]).map(pair).collect())
+            FirewallRemedy::Commands(packets.iter().map(AdmittedPackets::for_ufw).map(pair).collect())
         }
         FirewallManager::Firewalld => FirewallRemedy::Commands(firewalld_commands(found.table, interface)),
     }

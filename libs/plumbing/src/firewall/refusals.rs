@@ -4,16 +4,12 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{
     ChainVerdict, ConntrackState, NftTable, PacketAddresses, PacketDestination, PacketInterface, PacketPattern,
-    only_drops,
 };
 use overlay_wire::packet::protocol::TCP;
 
 use super::forward::{CONTAINER, closed_chains};
-use super::{FirewallManager, ForeignChain, chains_at, problem};
+use super::{chains_at, problem};
 use crate::PlumbingConfig;
-
-/// The comment of the rules that the daemon adds by itself.
-const NODE_COMMENT: &str = "overlayd node";
 
 /// The verdict of the other firewalls' forward chains on a packet.
 #[must_use]
@@ -68,33 +64,6 @@ pub(crate) fn blocking_rule_problem(tables: &[NftTable<'_>], config: &PlumbingCo
     None
 }
 
-/// Names a chain in which an accept rule for the TUN hides a refusal of the owner's.
-pub(crate) fn bypassed_rule_problem(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
-    let is_ours = |rule: &[&str], manager: FirewallManager| {
-        // The plugin moves its own rules.
-        let is_fixed =
-            rule.contains(&NODE_COMMENT) || manager == FirewallManager::Other && rule.contains(&super::COMMENT);
-        is_fixed && rule.contains(&config.interface.as_str()) && rule.contains(&"accept")
-    };
-    let is_ban =
-        |rule: &[&str]| !only_drops(rule) && rule.iter().any(|word| matches!(*word, "drop" | "reject" | "REJECT"));
-    let hides = |found: &ForeignChain<'_>| {
-        found
-            .chain
-            .rules
-            .iter()
-            .skip_while(|rule| !is_ours(rule, found.manager()))
-            .any(|rule| is_ban(rule) && rule.contains(&"saddr"))
-    };
-    let found = chains_at("forward", tables, &config.nft_table).find(hides)?;
-    Some(problem(
-        ProblemCode::RulesBypassed.name(),
-        format!("in {found}, the overlay's packets are accepted before a rule that bans some senders"),
-        "that rule does not protect the overlay's containers",
-        "move the rules with the comment overlayd after it, also in the file loaded at boot",
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use overlay_formats::ruleset::tables;
@@ -104,13 +73,12 @@ mod tests {
 
     const OURS: &str = "iifname overlay0 accept comment overlayd\noifname overlay0 accept comment overlayd";
 
-    fn found(rules: &str) -> [Option<String>; 2] {
+    fn found(rules: &str) -> Option<String> {
         let listing = format!(
             "table ip filter {{\nchain FORWARD {{\ntype filter hook forward priority 0; policy drop;\n{rules}\n}}\n}}"
         );
         let config = config(std::path::Path::new("/"));
-        [blocking_rule_problem, bypassed_rule_problem]
-            .map(|find| find(&tables(&listing), &config).map(|problem| problem.what))
+        blocking_rule_problem(&tables(&listing), &config).map(|problem| problem.what)
     }
 
     #[test]
@@ -122,14 +90,8 @@ mod tests {
             ("iifname eth0 drop", false),
             ("tcp dport 25 drop", false),
         ] {
-            let [blocking_rule_problem, _] = found(&format!("{rule}\n{OURS}"));
-            assert_eq!(blocking_rule_problem.is_some_and(|what| what.contains(rule)), blocks, "{rule}");
+            let named = found(&format!("{rule}\n{OURS}"));
+            assert_eq!(named.is_some_and(|what| what.contains(rule)), blocks, "{rule}");
         }
-    }
-
-    #[test]
-    fn accept_rule_in_front_of_a_ban_is_reported() {
-        assert!(found(&format!("{OURS}\nip saddr 192.0.2.9 drop"))[1].is_some());
-        assert_eq!(found(&format!("ip saddr 192.0.2.9 drop\n{OURS}\nreject")), [None, None]);
     }
 }

@@ -11,6 +11,7 @@ use overlay_wire::gossip::underlay::DirectPorts;
 use super::publish::PortPublisher;
 use super::shortcut::ShortcutReconciler;
 use crate::desired::{IpFamily, uses};
+use crate::firewall::forward::ForwardingHost;
 use crate::firewall::opening;
 use crate::lease::LeaseStore;
 use crate::sysctl::Sysctl;
@@ -92,25 +93,25 @@ impl ForeignFirewalls {
     pub(super) fn scan(&mut self, shortcut: &mut ShortcutReconciler, transit: &TransitNetworks) -> Vec<Problem> {
         self.ever_overlay_only.extend(&transit.overlay_only_families);
         let has_handed_over = self.ever_overlay_only.len() > transit.overlay_only_families.len();
-        let (ours, tun) = (&self.config.nft_table, &self.config.interface);
+        let ours = &self.config.nft_table;
         let read = || {
             let chains = firewall::chains()?;
-            Ok((firewall::suspects(&chains, ours, &["forward", "input", "prerouting"])?, chains))
+            Ok((firewall::suspects(&chains, ours, &["prerouting", "input", "forward", "postrouting"])?, chains))
         };
         let found = read()
             .and_then(|found| if self.adjust_forward_chain(&found.0, has_handed_over) { read() } else { Ok(found) });
         let (listing, chains) = match found {
             Ok(found) => found,
             Err(error) => {
-                shortcut.set_blocked(true);
+                shortcut.set_firewalls(None);
                 return vec![Problem::from(&error)];
             }
         };
         let tables = ruleset::tables(&listing);
-        let mut problems = firewall::forward::problems(&tables, ours, tun);
+        let mut problems = firewall::forward::problems(&tables, ForwardingHost::of(&self.config));
         let blocking = firewall::refusals::blocking_rule_problem(&tables, &self.config);
         shortcut.remove_stale(&chains);
-        shortcut.set_blocked(blocking.is_some() || firewall::forward::must_see(&tables, ours, tun));
+        shortcut.set_firewalls(Some(&listing));
         problems.extend(blocking);
         let closed = firewall::input::port_problems(&tables, ours, self.config.listen_port);
         // Legacy iptables sends no notification when its rules change.
@@ -118,7 +119,6 @@ impl ForeignFirewalls {
         self.tracking = if may_drop { UnderlayTracking::Track } else { self.config.underlay_tracking };
         // A port may stay closed for good, so it is no reason to scan again whenever a busy firewall changes.
         self.block_overlay = !problems.is_empty();
-        problems.extend(firewall::refusals::bypassed_rule_problem(&tables, &self.config));
         self.listing = listing;
         self.evaluated = None;
         problems.extend(closed);
@@ -130,7 +130,7 @@ impl ForeignFirewalls {
         problems
     }
 
-    /// Opens the `FORWARD` chain, or closes it again if the setting has changed. Returns whether it has done either.
+    /// Opens the `FORWARD` chain, or closes it again if the setting has changed, and keeps our rules last. Returns whether it has changed any.
     ///
     /// dockerd closes the chain when it takes forwarding over. That must not stop the containers of other engines.
     fn adjust_forward_chain(&self, listing: &str, has_handed_over: bool) -> bool {
@@ -143,6 +143,10 @@ impl ForeignFirewalls {
             opening::close(tun).map(|()| true)
         } else {
             Ok(false)
+        };
+        let outcome = match outcome {
+            Ok(false) => opening::keep_last(&ruleset::tables(listing), ours),
+            changed_or_failed => changed_or_failed,
         };
         // A chain that stays closed is reported as a problem.
         outcome.inspect_err(|error| tracing::warn!(cause = %error, "the FORWARD chain is unchanged")).unwrap_or(false)
@@ -171,7 +175,7 @@ impl ForeignFirewalls {
             problems.extend(in_use.servers.iter().flat_map(|to| firewall::input::server_problems(&tables, ours, *to)));
         }
         // The commands for a bridge build on those for the TUN.
-        if firewall::forward::blocking_chains(&tables, ours, tun).is_empty() {
+        if firewall::forward::blocking_chains(&tables, ForwardingHost::of(&self.config)).is_empty() {
             problems.extend(in_use.bridges.iter().flat_map(|on| firewall::forward::bridge_problems(&tables, ours, on)));
         }
         // One command may serve both families.

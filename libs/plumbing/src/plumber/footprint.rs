@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::links::host_length;
 use crate::desired::IpFamily;
+use crate::fail_closed::{link_filters, policies};
 use crate::lease::write_durably;
 use crate::netlink::{HostLink, RouteNetlink};
 use crate::sysctl::Sysctl;
@@ -76,6 +77,7 @@ impl Footprint {
         errors.extend(self.remove_device(kernel).await.err());
         errors.extend(remove_tables(self.others.iter()).err());
         if are_links_down {
+            errors.extend(policies::remove_all(self.group).map_err(PlumbingError::FailClosed).err());
             errors.extend(remove_tables(self.guards.iter()).err());
         }
         errors
@@ -85,6 +87,9 @@ impl Footprint {
     async fn remove_unused(&self, kernel: &RouteNetlink, now: &Footprint) -> Vec<PlumbingError> {
         let is_stale = |protocol: u8, table: u32| protocol != now.route_protocol || !now.tables.contains(&table);
         let mut errors = self.remove_routing(kernel, is_stale).await;
+        if self.group != now.group {
+            errors.extend(policies::remove_all(self.group).map_err(PlumbingError::FailClosed).err());
+        }
         if self.interface != now.interface {
             errors.extend(self.remove_device(kernel).await.err());
         } else if let Ok(Some(device)) = kernel.link(&self.interface).await {
@@ -98,7 +103,7 @@ impl Footprint {
         errors
     }
 
-    /// Sets the links of containers down, so that nothing is reachable unfiltered.
+    /// Sets the links of containers down, so that nothing is reachable unfiltered, and removes their filters.
     async fn set_links_down(&self, kernel: &RouteNetlink, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let links = match kernel.links().await {
             Ok(links) => links,
@@ -106,7 +111,10 @@ impl Footprint {
         };
         let mut errors = Vec::new();
         for link in links.iter().filter(|link| leased.contains(&link.name) || self.is_of_container(link)) {
-            errors.extend(kernel.set_down(link.index).await.err());
+            match kernel.set_down(link.index).await {
+                Ok(()) => errors.extend(link_filters::remove(link.index).map_err(PlumbingError::FailClosed).err()),
+                Err(error) => errors.push(error),
+            }
         }
         errors
     }

@@ -99,6 +99,11 @@ impl GuardReconciler {
         std::mem::replace(&mut self.host_script, script) != self.host_script
     }
 
+    /// Says whether the host has published a port since the daemon started.
+    pub(super) fn has_callers(&self) -> bool {
+        self.callers.is_some()
+    }
+
     /// Returns the host policy that was set last.
     pub(super) fn policy(&self) -> &HostPolicy {
         &self.policy

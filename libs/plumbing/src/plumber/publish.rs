@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_control::api::display_name;
+use overlay_control::ProblemCode;
 use overlay_control::api::{
-    CNI_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
+    CNI_OWNER, DOCKER_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
 };
+use overlay_control::api::{Problem, display_name};
 use overlay_dataplane::PublishedPortTable;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
@@ -43,6 +44,8 @@ pub(super) struct PortPublisher {
     knows_servers: bool,
     /// Whether the kernel has refused the rules that check their sockets.
     are_servers_unguarded: bool,
+    /// The addresses of ports that the host lacked when its own were last listed.
+    missing_addresses: BTreeSet<IpAddr>,
 }
 
 /// The possible targets of a port: local containers, and the overlay's destinations.
@@ -82,6 +85,7 @@ impl PortPublisher {
             own_servers: Vec::new(),
             knows_servers: false,
             are_servers_unguarded: false,
+            missing_addresses: BTreeSet::new(),
             config,
             kernel,
         })
@@ -213,6 +217,28 @@ impl PortPublisher {
         forget_translated(&gone);
     }
 
+    /// Reports the ports that are published on an address which the host lacks.
+    pub(super) async fn missing_address_problem(&mut self, scope: ReconcileScope) -> Option<Problem> {
+        let is_of_interface = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified();
+        let named: BTreeSet<IpAddr> = self.ports().filter_map(|port| port.host_ip).filter(is_of_interface).collect();
+        self.missing_addresses.retain(|address| named.contains(address));
+        if scope != ReconcileScope::Changes
+            && !named.is_empty()
+            && let Ok(own) = self.kernel.all_addresses().await
+        {
+            self.missing_addresses = named.into_iter().filter(|ip| own.iter().all(|own| own.ip != *ip)).collect();
+        }
+
+        let address = self.missing_addresses.first()?;
+        let port = self.ports().find(|port| port.host_ip == Some(*address))?;
+        Some(problem(
+            ProblemCode::PortAddressMissing.name(),
+            format!("the published port {port} does not answer"),
+            format!("no interface of this host has the address {address}"),
+            "bring that address up, or publish the port on another one",
+        ))
+    }
+
     /// Lets interfaces accept replies to packets that the host sent to a published port from a loopback address. The table drops
     /// all other packets for such an address.
     pub(super) async fn reconcile_loopback(
@@ -248,14 +274,16 @@ impl PortPublisher {
         if let Some(same) = all.same(request, host_ip) {
             return Ok((same.clone(), false));
         }
-        let is_own = |ip: &IpAddr| ip.is_loopback() || own.iter().any(|address| address.ip == *ip);
-        if let Some(address) = host_ip.filter(|ip| !is_own(ip)) {
+        let is_own =
+            |ip: &IpAddr| ip.is_loopback() || ip.is_unspecified() || own.iter().any(|address| address.ip == *ip);
+        if let Some(address) = host_ip.filter(|ip| !is_own(ip) && !request.awaits_address) {
             return Err(PlumbingError::PortAddress { address, why: "no interface of this host has it" });
         }
         let (endpoint, lease) = self.target(request, targets)?.unzip();
-        let ipv4 = request.target.is_ipv4();
+        let ipv4 = host_ip.unwrap_or(request.target.ip()).is_ipv4();
+        let one_address = host_ip.filter(|ip| !ip.is_unspecified());
         let host_port = match request.host_port {
-            0 => all.free(request, host_ip, |port| find(listening, host_ip, ipv4, port).is_some())?,
+            0 => all.free(request, host_ip, |port| find(listening, one_address, ipv4, port).is_some())?,
             port => port,
         };
         let in_use = |by: String| PlumbingError::PortHeld { port: host_port, protocol: request.protocol, by };
@@ -266,7 +294,7 @@ impl PortPublisher {
         };
         let namespace_of = |endpoint: Option<&str>| Some(targets.leases.live(endpoint?)?.netns.as_str());
         let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
-            all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
+            all.withdraw(host_port, |port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
         if let Some(existing) = all.conflicting_port(host_ip, ipv4, request.protocol, host_port) {
             let lease = existing.endpoint.as_deref().and_then(|endpoint| targets.leases.live(endpoint));
@@ -282,8 +310,15 @@ impl PortPublisher {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
             had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
         };
-        if !moves && let Some(listener) = conflicting(listening, host_ip, ipv4, host_port).find(|one| !is_excused(one))
-        {
+        // The Docker plugin's sockets on its IPv6 ports take no IPv4, which the listing does not show.
+        let has_ipv6_holder = ipv4
+            && all.numbered(host_port).any(|port| {
+                port.protocol == request.protocol
+                    && port.listen_address().is_ipv6()
+                    && port.owner.starts_with(DOCKER_OWNER)
+            });
+        let is_in_way = |socket: &&ListeningSocket| !is_excused(socket) && !(has_ipv6_holder && socket.is_ipv6());
+        if !moves && let Some(listener) = conflicting(listening, one_address, ipv4, host_port).find(is_in_way) {
             return Err(in_use(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
@@ -321,7 +356,7 @@ impl PortPublisher {
         verification: TableVerification,
         restrictions: &SourceRestrictions,
     ) -> Result<bool, PlumbingError> {
-        let ports = self.ports.iter().map(|one| &one.port);
+        let ports = self.ports.iter().map(|one| &one.port).filter(|port| !port.is_relayed());
         let SourceRestrictions { internal, dns_blocked, service_ports, .. } = restrictions;
         let script = table::script_beside(service_ports, &self.config, &self.own_servers, internal, dns_blocked, ports);
         let script = own::merged(&self.config, &script, &own::spokes_script(&self.config, &restrictions.spokes));
@@ -380,7 +415,7 @@ fn forget_flows<'a>(
     is_selected: impl Fn(&PublishedPort, &KernelFlow) -> bool,
 ) {
     let mut kinds: BTreeMap<(bool, PortProtocol), BTreeMap<u16, Vec<&PublishedPort>>> = BTreeMap::new();
-    for port in all {
+    for port in all.filter(|port| !port.is_relayed()) {
         let numbers = kinds.entry((port.target.is_ipv4(), port.protocol)).or_default();
         numbers.entry(port.host_port).or_default().push(port);
     }

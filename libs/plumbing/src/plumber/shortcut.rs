@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
+use overlay_wire::Prefix;
 
 use super::outcome::ReconcileScope;
 use crate::desired::VethAttachment;
@@ -25,8 +26,8 @@ use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall};
 /// them until the peers know the new daemon.
 const KEEP_AFTER_RESTART: Duration = Duration::from_secs(3);
 
-/// The reasons for which other firewalls rule the table out.
-const FIREWALL_REASON: &str = "another firewall must see their packets";
+/// The reasons for which other firewalls rule the table out, besides a rule that can match.
+const UNREADABLE_REASON: &str = "the rules of other firewalls cannot be read";
 const LEGACY_IPTABLES_REASON: &str = "iptables-legacy may filter their packets";
 const SAVED_RULESET_REASON: &str = "on this kernel, nftables.service could not load a ruleset saved with the shortcut";
 
@@ -65,7 +66,9 @@ pub(super) struct ShortcutReconciler {
     /// How the table is applied next; `None` once that has been tried.
     due: Option<TableVerification>,
     /// Why another firewall of this host rules the table out, if one does.
-    blocked: Option<&'static str>,
+    blocked: Option<String>,
+    /// The ranges of service addresses, which take the shortcut too.
+    virtuals: Vec<Prefix>,
     /// Whether another program has changed nft since the firewalls were last read.
     firewalls_changed: bool,
     /// Why the last attempt failed.
@@ -89,6 +92,7 @@ impl ShortcutReconciler {
             addresses: BTreeSet::new(),
             due: Some(TableVerification::Skip),
             blocked: None,
+            virtuals: Vec::new(),
             firewalls_changed: false,
             failure: None,
         }
@@ -101,28 +105,35 @@ impl ShortcutReconciler {
 
     /// Why containers' packets have to pass the host's IP stack, if they do.
     pub(super) fn disabled_reason(&self) -> Option<String> {
-        let off = (!self.config.shortcut).then_some("plumbing.shortcut is off");
         // The further lines of an error of `nft` repeat the rule.
         let failure = self.failure.as_deref().and_then(|cause| cause.lines().next());
-        off.or(self.blocked).or(failure).map(str::to_owned)
+        self.blocked.as_deref().or(failure).map(str::to_owned)
     }
 
     /// Reports that the kernel has refused the table.
     pub(super) fn fallback_problem(&self) -> Option<Problem> {
         let cause = self.failure.as_deref()?.lines().next()?;
         let what = "the daemon carries what containers send, which is slower than the fast path";
-        Some(problem("SHORTCUT_REFUSED", what, cause, "update nft or the kernel, or set plumbing.shortcut = false"))
+        Some(problem("SHORTCUT_REFUSED", what, cause, "update nft or the kernel"))
     }
 
-    /// Notes whether another firewall must see the overlay's packets. If so, the table is removed at once.
-    pub(super) fn set_blocked(&mut self, is_blocked: bool) {
-        self.blocked = is_blocked
-            .then_some(FIREWALL_REASON)
-            .or_else(|| firewall::legacy::may_have_filter().then_some(LEGACY_IPTABLES_REASON))
-            .or_else(|| firewall::saved::forbids_netdev().then_some(SAVED_RULESET_REASON));
+    /// Takes the listing of the other firewalls; `None` if they cannot be read. If they rule the table out, it is removed at once.
+    pub(super) fn set_firewalls(&mut self, listing: Option<&str>) {
+        self.blocked = self.obstacle(listing);
         if self.blocked.is_some() {
             self.install(TableVerification::Skip);
         }
+    }
+
+    fn obstacle(&self, listing: Option<&str>) -> Option<String> {
+        let Some(listing) = listing else { return Some(UNREADABLE_REASON.to_owned()) };
+        if firewall::legacy::may_have_filter() {
+            return Some(LEGACY_IPTABLES_REASON.to_owned());
+        }
+        if let Some(cited) = firewall::skipped::rule(&tables(listing), &self.config, &self.virtuals) {
+            return Some(format!("{cited} may apply to their packets"));
+        }
+        firewall::saved::forbids_netdev().then(|| SAVED_RULESET_REASON.to_owned())
     }
 
     /// Makes the next [`Self::apply`] read the other firewalls first.
@@ -134,6 +145,11 @@ impl ShortcutReconciler {
     pub(super) fn adopt(&mut self) {
         self.is_adopted = true;
         self.kept = Some((Instant::now() + KEEP_AFTER_RESTART, None));
+    }
+
+    /// Says whether the kernel may still have the table of the last run.
+    pub(super) fn is_adopted(&self) -> bool {
+        self.is_adopted
     }
 
     /// The earliest time for [`Self::apply`].
@@ -174,7 +190,11 @@ impl ShortcutReconciler {
         leases: &LeaseStore,
         tun: Option<u32>,
     ) -> Result<Option<NftScript>, PlumbingError> {
-        let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
+        let Some(tun_index) = tun else { return Ok(None) };
+        if self.virtuals != learned.virtuals {
+            self.virtuals.clone_from(&learned.virtuals);
+            self.firewalls_changed = true;
+        }
         if scope != ReconcileScope::Changes {
             self.addresses = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
         }
@@ -205,10 +225,9 @@ impl ShortcutReconciler {
         if self.desired.is_some() && self.blocked.is_none() && (self.firewalls_changed || !is_update) {
             self.firewalls_changed = false;
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
-            let (ours, tun) = (&self.config.nft_table, &self.config.interface);
-            let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
-            let must_see = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
-            self.blocked = must_see.then_some(FIREWALL_REASON);
+            let suspects =
+                |chains: String| firewall::suspects(&chains, &self.config.nft_table, &firewall::skipped::HOOKS);
+            self.blocked = self.obstacle(firewall::chains().and_then(suspects).ok().as_deref());
         }
         self.install(verification);
     }

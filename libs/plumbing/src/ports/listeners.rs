@@ -25,7 +25,7 @@ pub struct ListeningSocket {
     pub inode: u64,
 }
 
-/// The listening sockets of a protocol in this thread's network namespace.
+/// The listening sockets of a protocol in this thread's network namespace, sorted by port.
 #[must_use]
 pub fn listeners(protocol: PortProtocol) -> Vec<ListeningSocket> {
     let (files, state) = match protocol {
@@ -34,7 +34,10 @@ pub fn listeners(protocol: PortProtocol) -> Vec<ListeningSocket> {
     };
     // A host without IPv6 has one of the files only.
     let texts = files.iter().filter_map(|file| fs::read_to_string(format!("/proc/thread-self/net/{file}")).ok());
-    texts.flat_map(|text| text.lines().skip(1).filter_map(|line| parse(line, state)).collect::<Vec<_>>()).collect()
+    let mut sockets: Vec<ListeningSocket> =
+        texts.flat_map(|text| text.lines().skip(1).filter_map(|line| parse(line, state)).collect::<Vec<_>>()).collect();
+    sockets.sort_by_key(|socket| socket.port);
+    sockets
 }
 
 /// The first of these that would lose packets to a published port: `host_ip` is the address published on, `None` for all of
@@ -51,12 +54,10 @@ pub fn conflicting(
     ipv4: bool,
     port: u16,
 ) -> impl Iterator<Item = &ListeningSocket> {
-    listeners.iter().filter(move |one| {
-        one.port == port
-            && match host_ip {
-                Some(ip) => one.address == ip || (one.address.is_unspecified() && covers(one.address, ipv4)),
-                None => covers(one.address, ipv4),
-            }
+    let from_port = &listeners[listeners.partition_point(|one| one.port < port)..];
+    from_port.iter().take_while(move |one| one.port == port).filter(move |one| match host_ip {
+        Some(ip) => one.address == ip || (one.address.is_unspecified() && covers(one.address, ipv4)),
+        None => covers(one.address, ipv4),
     })
 }
 
@@ -65,6 +66,10 @@ fn covers(address: IpAddr, ipv4: bool) -> bool {
 }
 
 impl ListeningSocket {
+    pub(crate) fn is_ipv6(&self) -> bool {
+        self.address.is_ipv6()
+    }
+
     /// Describes the socket's owner, as far as this process may see it.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -154,7 +159,7 @@ mod tests {
     #[test]
     fn listener_is_in_the_way_where_addresses_overlap() {
         let at = |address: &str, port| ListeningSocket { address: address.parse().unwrap(), port, uid: 0, inode: 0 };
-        let all = [at("127.0.0.1", 631), at("::", 80), at("0.0.0.0", 25), at("192.0.2.1", 443)];
+        let all = [at("0.0.0.0", 25), at("::", 80), at("192.0.2.1", 443), at("127.0.0.1", 631)];
         let ip = |text: &str| Some(text.parse().unwrap());
         for (host_ip, ipv4, port, held) in [
             (None, true, 631, true),

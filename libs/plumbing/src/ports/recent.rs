@@ -7,9 +7,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::PublishedPort;
+use overlay_control::api::{MAX_PUBLISHED_PORTS, PublishedPort};
 
-use super::MAX_PORTS;
 use super::listeners::ListeningSocket;
 
 /// How long a port is remembered: enough to type `podman network connect` after `disconnect`.
@@ -26,14 +25,15 @@ pub(crate) struct EndedPort {
     pub sockets: Vec<ListeningSocket>,
 }
 
-/// The latest [`MAX_PORTS`] ports that ended, oldest first.
+/// The latest [`MAX_PUBLISHED_PORTS`] ports that ended, oldest first.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecentPorts(VecDeque<(Instant, EndedPort)>);
 
 impl RecentPorts {
     /// Remembers that a port has ended.
     pub(crate) fn insert(&mut self, ended: EndedPort, now: Instant) {
-        while self.0.len() >= MAX_PORTS || self.0.front().is_some_and(|(since, _)| now - *since >= REMEMBERED) {
+        while self.0.len() >= MAX_PUBLISHED_PORTS || self.0.front().is_some_and(|(since, _)| now - *since >= REMEMBERED)
+        {
             self.0.pop_front();
         }
         self.0.push_back((now, ended));
@@ -55,8 +55,8 @@ mod tests {
         let (mut recent, now) = (RecentPorts::default(), Instant::now());
         let port = publication(None, 8080, "10.42.1.4:80", Some("web")).port;
         let ended = EndedPort { port, container: ("c0ffee".into(), "web".into()), sockets: Vec::new() };
-        (0..=MAX_PORTS).for_each(|_| recent.insert(ended.clone(), now));
-        assert_eq!((recent.at(now).count(), recent.at(now + REMEMBERED).count()), (MAX_PORTS, 0));
+        (0..=MAX_PUBLISHED_PORTS).for_each(|_| recent.insert(ended.clone(), now));
+        assert_eq!((recent.at(now).count(), recent.at(now + REMEMBERED).count()), (MAX_PUBLISHED_PORTS, 0));
         recent.insert(ended, now + REMEMBERED);
         assert_eq!(recent.0.len(), 1);
     }

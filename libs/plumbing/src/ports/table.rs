@@ -20,7 +20,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{PortProtocol, PublishedPort};
+use overlay_control::api::{PortProtocol, PublishedPort, RELAY_MARK, RELAY_SOURCE};
 use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
@@ -145,7 +145,7 @@ fn own_servers(text: &mut String, servers: &[OwnServer]) {
     line(text, 1, format_args!("}}"));
 }
 
-/// One line for each port, in a chain that packets from elsewhere and those of this host share.
+/// One line for each port or range, in a chain that packets from elsewhere and those of this host share.
 fn translations<'a>(
     text: &mut String,
     config: &PlumbingConfig,
@@ -166,7 +166,10 @@ fn translations<'a>(
             format_args!("{family} daddr {range} {protocol} dport {port} return comment \"a Service has it\""),
         );
     }
-    for port in ports {
+    let mut ports: Vec<&PublishedPort> = ports.collect();
+    ports.sort_by_key(|port| (port.target.ip(), port.protocol, port.host_ip, port.host_port));
+    for range in ports.chunk_by(|port, next| continues_range(port, next)) {
+        let port = range[0];
         let family = if port.target.is_ipv4() { "ip" } else { "ip6" };
         let to = match port.host_ip {
             Some(ip) => format!("{family} daddr {ip}"),
@@ -179,7 +182,11 @@ fn translations<'a>(
             (false, true) => "ip saddr != @closed4 ",
             (false, false) => "ip6 saddr != @closed6 ",
         };
-        let (protocol, number, target) = (port.protocol, port.host_port, target(port.target));
+        let protocol = port.protocol;
+        let (number, target) = match range {
+            [first, .., last] => (format!("{}-{}", first.host_port, last.host_port), range_target(range)),
+            _ => (port.host_port.to_string(), port.target.to_string()),
+        };
         // An owner has only characters that are safe in a comment.
         let owner = port.owner.get(..COMMENT_MAX).unwrap_or(&port.owner);
         line(
@@ -191,8 +198,23 @@ fn translations<'a>(
     line(text, 1, format_args!("}}"));
 }
 
-fn target(target: SocketAddr) -> String {
-    target.to_string()
+/// Whether two ports differ only in their numbers, which are both one higher in the second.
+fn continues_range(port: &PublishedPort, next: &PublishedPort) -> bool {
+    (port.host_ip, port.protocol, port.target.ip(), &port.owner)
+        == (next.host_ip, next.protocol, next.target.ip(), &next.owner)
+        && port.host_port.checked_add(1) == Some(next.host_port)
+        && port.target.port().checked_add(1) == Some(next.target.port())
+}
+
+/// The target of a range. Without a port, the kernel keeps the one that was called.
+fn range_target(range: &[&PublishedPort]) -> String {
+    let PublishedPort { host_port, protocol, target, .. } = range[0];
+    if *host_port == target.port() {
+        return target.ip().to_string();
+    }
+    let address = if target.is_ipv4() { target.ip().to_string() } else { format!("[{}]", target.ip()) };
+    let pairs: Vec<String> = range.iter().map(|port| format!("{} : {}", port.host_port, port.target.port())).collect();
+    format!("{address} : {protocol} dport map {{ {} }}", pairs.join(", "))
 }
 
 fn sources(text: &mut String, config: &PlumbingConfig) {
@@ -254,6 +276,7 @@ fn base_chains(text: &mut String, config: &PlumbingConfig) {
     }
     contents.push("chain postrouting {".to_owned());
     contents.push("  type nat hook postrouting priority srcnat - 5; policy accept;".to_owned());
+    contents.push(format!("  meta mark {RELAY_MARK:#x} snat ip to {RELAY_SOURCE}"));
     for (protocol, number) in [("tcp", 6), ("udp", 17)] {
         let translated = "ct status & dnat == dnat";
         contents.push(format!(
@@ -318,6 +341,10 @@ mod tests {
     fn kernel_takes_the_table() {
         let many: Vec<_> = (1..200)
             .map(|number| publication(None, number, &format!("10.42.1.{number}:80"), Some("web")).port)
+            .chain(["10.42.1.4", "[fd42:0:0:1::4]"].into_iter().flat_map(|address| {
+                let ranges = [(300, 300), (301, 301), (400, 80), (401, 81)];
+                ranges.map(|(port, target)| publication(None, port, &format!("{address}:{target}"), Some("web")).port)
+            }))
             .chain(["192.168.8.9:80", "[2001:db8::9]:80"].map(|target| publication(None, 200, target, None).port))
             .collect();
         let internal: [Prefix; 2] = ["10.42.1.192/27", "fd42:0:0:1::7/128"].map(|text| text.parse().unwrap());

@@ -11,6 +11,7 @@ use overlay_dataplane::policy::GuardedPorts;
 
 use crate::PlumbingConfig;
 use crate::desired::VethAttachment;
+use crate::fail_closed::marks;
 use crate::nft::{line, sources};
 
 /// The script that installs the table.
@@ -62,6 +63,7 @@ pub fn script(config: &PlumbingConfig, attachments: &[VethAttachment], guarded: 
     }
     lines.push("  counter drop comment \"advertisement of another's address\"".to_owned());
     lines.push("}".to_owned());
+    lines.extend(marks::link_chain(config, "forward"));
     for content in lines {
         line(&mut text, 1, format_args!("{content}"));
     }

@@ -8,12 +8,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use overlay_control::api::RELAY_SOURCE;
 use overlay_wire::Prefix;
 
 use super::border::BorderRules;
 use super::external_ports::ExternalPort;
 use super::transit::TransitNetworks;
 use crate::desired::{IpFamily, PacketMark, VethAttachment, gateway_address, service_addresses};
+use crate::fail_closed::marks;
 use crate::flannel::FlannelRules;
 use crate::nft::{FROM_OTHER_ENGINES, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use crate::ports::table::NAMES_PORT;
@@ -61,6 +63,8 @@ pub(crate) fn script_with_transit(
         .into_iter()
         .chain(border.from_container)
         .chain(own_proxy_rules(config, learned))
+        // Replies to the relay of a published port. The chain `forward` drops whatever else has that destination.
+        .chain([format!("  ip daddr {RELAY_SOURCE} accept")])
         .collect();
     let from_outside = [flannel.raw, bridges.raw, border.raw].concat();
     raw_chains(&mut text, config, &yielded, &from_outside, &kept);
@@ -70,6 +74,9 @@ pub(crate) fn script_with_transit(
     bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
     redirect_chain(&mut text, config);
+    for content in marks::guard_chains(config, &transit.overlay_only_families) {
+        line(&mut text, 1, format_args!("{content}"));
+    }
     diverted_chains(&mut text, config);
     nat_chain(&mut text, config, &[flannel.nat, border.nat].concat());
     line(&mut text, 0, format_args!("}}"));

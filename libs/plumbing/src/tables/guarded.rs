@@ -11,6 +11,7 @@ mod refused;
 
 use std::ops::RangeInclusive;
 
+use overlay_control::api::RELAY_MARK;
 use overlay_dataplane::AddressSet;
 use overlay_dataplane::policy::{GuardedPorts, HostPolicy};
 use overlay_wire::Prefix;
@@ -68,6 +69,8 @@ pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &
     line(text, 1, format_args!("chain guarded {{"));
     line(text, 2, format_args!("type route hook output priority -90; policy accept;"));
     line(text, 2, format_args!("meta mark 0x{:x} accept", config.mark_socket));
+    // Without its mark, a relayed call would pass for the host's own.
+    line(text, 2, format_args!("meta mark {RELAY_MARK:#x} accept"));
     line(text, 2, format_args!("ct direction reply accept"));
     line(text, 2, format_args!("ct mark & 0x{mask:x} == 0x{value:x} {divert}"));
     for to in matches(guarded.iter().filter(|rule| !rule.is_audited)) {

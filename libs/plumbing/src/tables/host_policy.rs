@@ -18,6 +18,7 @@
 mod networks;
 mod pod_policy;
 mod refusals;
+mod relayed;
 mod senders;
 mod translated;
 
@@ -25,15 +26,18 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
+use overlay_control::api::{RELAY_MARK, RELAY_SOURCE};
 use overlay_dataplane::policy::pod_policy::KernelPath;
 use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, PortRange, RuleProtocol};
 use overlay_wire::{Prefix, metadata};
 
 pub use self::refusals::{RefusedCall, refused_calls};
+pub(crate) use self::relayed::RelayedPort;
 pub(crate) use self::senders::PublishedPortCallers;
 use super::{guard, guarded};
 use crate::desired::may_be_host;
+use crate::fail_closed::marks;
 use crate::nft::line;
 use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
 use crate::{PlumbingConfig, other_bridges};
@@ -151,6 +155,7 @@ pub(crate) fn script_after(
     translated::published_chains(&mut chains, &mut sets, config, policy);
     if let Some(callers) = callers {
         senders::published_chains(&mut chains, &mut sets, config, policy, callers);
+        relayed::chains(&mut chains, &mut sets, config, policy, &callers.relayed);
     }
     let to_api = senders::api_chain(&mut chains, &mut sets, config, policy);
     let mut text = String::with_capacity(4096 + chains.len());
@@ -272,6 +277,8 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
     contents.extend(ICMP_ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
     // A flow to a published port. If this host opened it, it was checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
+    // A relay's flow has been judged by its real client.
+    contents.push(format!("  ct direction reply ct reply ip daddr {RELAY_SOURCE} accept"));
     contents.extend(to_api);
     contents.extend(query_rules(config, query_verdict));
     contents.extend(untracked("goto untracked_to_host").into_iter().chain(state_rules.clone()));
@@ -281,6 +288,7 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
     contents.extend(ICMP_ERRORS.iter().map(|errors| format!("  {errors} accept")));
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
+    contents.push(format!("  meta mark {RELAY_MARK:#x} accept"));
     // The hook still names the container's link, but these are on their way to the daemon, which judges them.
     contents.push(format!("  {} accept", guard::diverted_reply(config)));
     contents.extend(query_rules(config, query_verdict));
@@ -290,9 +298,11 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
     for (hook, side, target) in [("input", "iifgroup", "from_container"), ("output", "oifgroup", "to_container")] {
         contents.push(format!("chain {hook} {{"));
         contents.push(format!("  type filter hook {hook} priority filter; policy accept;"));
+        contents.extend((hook == "input").then(|| marks::input_rule(config)));
         contents.push(format!("  {side} {} jump {target}", config.group));
         contents.push("}".to_owned());
     }
+    contents.extend(marks::link_chain(config, "postrouting"));
     lines(text, &contents);
 }
 

@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 
 use crate::desired::{IpFamily, VethAttachment};
+use crate::fail_closed::marks::PASSED;
 use crate::nft::{bindings, line, list_of, prefix_set, sources};
 use crate::{LearnedRoutes, PlumbingConfig};
 
@@ -169,7 +170,7 @@ fn from_link(link: &VethAttachment) -> Vec<String> {
 }
 
 fn to_link(index: u32) -> [String; 2] {
-    ["ip", "ip6"].map(|header| format!("fwd {header} to {header} daddr {}", device(index)))
+    ["ip", "ip6"].map(|header| format!("meta mark set {PASSED:#x} fwd {header} to {header} daddr {}", device(index)))
 }
 
 /// The rules for IPv4 packets that the stack has to reassemble or answer, in both directions.

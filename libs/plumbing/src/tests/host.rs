@@ -28,7 +28,6 @@ pub(crate) fn config(state_dir: &Path) -> PlumbingConfig {
         border: Default::default(),
         is_node: false,
         opens_forward_chain: false,
-        shortcut: true,
         underlay_tracking: UnderlayTracking::Skip,
         listen_port: 51821,
         state_dir: state_dir.to_owned(),

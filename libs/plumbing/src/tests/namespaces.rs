@@ -721,6 +721,7 @@ fn ports_of_one_request_are_published_together_or_not_at_all() {
         assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let container = plumber.prepare(&request("one")).await.unwrap().addresses[0];
         let port = |number: u16| PublishRequest {
+            awaits_address: false,
             owner: "cli".into(),
             host_ip: None,
             host_port: number,

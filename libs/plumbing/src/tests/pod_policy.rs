@@ -175,6 +175,7 @@ impl Node {
             pod.sh("ping -c 1 -W 30 fd42:0:0:1::1");
         }
         let host_ports = addresses_of(1).map(|address| PublishRequest {
+            awaits_address: false,
             owner: "cli".into(),
             host_ip: None,
             host_port: HOST_PORT,

@@ -228,6 +228,7 @@ fn bandwidth_of_the_reference_plugin_and_of_ours_both_shape() {
     let rates = json!({ "bandwidth": {
         "ingressRate": 8_000_000, "ingressBurst": 800_000, "egressRate": 16_000_000, "egressBurst": 800_000,
     } });
+    overlay.lab.expect_problems(&["FLUSH_UNGUARDED"]);
     let view = overlay.lab.add_namespace("shaped").unwrap();
     let theirs = json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } });
     let mut chain = Chain::new(&overlay.lab, "shaped", &view, &[ours(&[]), theirs]);

@@ -160,7 +160,9 @@ fn shortcut_carries_packets_with_the_newer_nft_and_status_says_what_rules_it_out
     let reason = || overlay.status("h1").unwrap().fast_path.unwrap().reason.unwrap_or_default();
     assert_eq!(reason(), "");
     newest.sh("nft 'table inet other { chain c { type filter hook forward priority 0; policy drop; }; }'").unwrap();
-    until("the true reason", || reason().ends_with("containers send: another firewall must see their packets"));
+    until("the true reason", || {
+        reason().ends_with("the policy of chain c of table inet other may apply to their packets")
+    });
 }
 
 #[test]
@@ -224,7 +226,8 @@ fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloade
     scene.mend("containers' queries to 10.42.1.1");
     scene.mend("containers' queries to fd42:0:0:1::1");
     scene.mend_bridge();
-    scene.newest.sh("ufw reload").unwrap();
+    scene.follow_guide("ufw route allow");
+    scene.newest.sh("ufw route allow to any port 7000 proto tcp; ufw reload").unwrap();
     scene.wait_everything_works();
     scene.assert_left_alone("nft -a -s list table ip filter; nft -a -s list table ip6 filter");
 }

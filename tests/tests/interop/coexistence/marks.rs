@@ -58,13 +58,15 @@ fn advice_for(overlay: &Overlay, priority: u32) -> String {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
-    // Packets that take the short way are not routed, and it opens a moment after each start.
-    let mut settings = "[plumbing]\nshortcut = false\n".to_owned();
+    let mut settings = "[plumbing]\n".to_owned();
     let Some(mut overlay) = start("cxrules", |cluster| drop(cluster.extra.insert("h1".into(), settings.clone())))
     else {
         return;
     };
     let (h1, far) = (overlay.lab.view("h1").unwrap(), overlay.container("h2c1").clone());
+    // Packets that take the shortcut are not routed. A rule that may match them rules it out.
+    sh(&h1, "nft 'table inet mine { chain f { type filter hook forward priority 0; tcp dport 9 drop; }; }'");
+    until("the shortcut to go", || !sh(&h1, "nft list tables").contains("netdev"));
     let both = |script: &str| sh(&h1, &format!("for f in -4 -6; do {script}; done"));
     // Tailscale, an uplink for the daemon's packets, and a table without routes do no harm.
     both(

@@ -18,7 +18,6 @@ use overlay_wire::edge::{EdgeDefinition, PublicAddresses, TrafficPolicy};
 use overlay_wire::service::{ServiceDefinition, ServicePort};
 
 use super::{ClusterHost, ClusterModel};
-use crate::exposure::ranges::all_addresses;
 use crate::exposure::report::ForwardedPort;
 
 /// The position of the host's own address in its prefix.
@@ -76,7 +75,7 @@ fn from_published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort
     let is_own_container = host.prefixes.iter().any(|prefix| prefix.contains(target));
     ForwardedPort {
         kind: EntryPointKind::Port,
-        at: SocketAddr::new(port.host_ip.unwrap_or(all_addresses(target).addr()), port.host_port),
+        at: port.listen_address(),
         protocol: port.protocol.number(),
         label: String::new(),
         targets: vec![port.target],

@@ -61,6 +61,12 @@ impl ClusterModel<'_> {
         if mask.is_none() && flow.to.role != FlowPartyKind::Container {
             return SampleVerdict::unfiltered(true);
         }
+        if client.is_ipv4() != target.is_ipv4() {
+            // The relay is no proxy, so a rule about requests refuses its clients.
+            let verdict = self.judge(flow);
+            let is_open = verdict.is_open && verdict.request_checks.is_empty();
+            return SampleVerdict { is_open, by: verdict.by, request_checks: Vec::new() };
+        }
         let is_masked_port = *kind == EntryPointKind::Port && mask.is_some();
         self.refusal_of_sender(flow, client).filter(|_| is_masked_port).unwrap_or_else(|| self.judge(flow))
     }
@@ -130,7 +136,8 @@ impl ClusterModel<'_> {
         if from.host == Some(hosted.host) && from.role == FlowPartyKind::Host {
             return vec![judged(direct)];
         }
-        if at.ip().is_loopback() {
+        // To containers, a relay's port is one of the host's own.
+        if at.ip().is_loopback() || is_container && at.is_ipv4() != target.is_ipv4() {
             return Vec::new();
         }
 

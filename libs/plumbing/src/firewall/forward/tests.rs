@@ -4,8 +4,8 @@ use overlay_formats::ruleset::tables;
 
 use super::*;
 
-fn problems(ruleset: &str, ours: &str, tun: &str) -> Vec<Problem> {
-    super::problems(&tables(ruleset), ours, tun)
+fn problems(ruleset: &str) -> Vec<Problem> {
+    super::problems(&tables(ruleset), ForwardingHost::of(&crate::tests::config(std::path::Path::new("/"))))
 }
 
 const DOCKER: &str = r#"table ip filter {
@@ -27,7 +27,7 @@ table inet overlay {
 
 #[test]
 fn docker_drop_policy_is_named_with_its_remedy() {
-    let found = problems(DOCKER, "overlay", "overlay0");
+    let found = problems(DOCKER);
     assert_eq!(found.len(), 1);
     assert!(found[0].next.contains("iptables -A FORWARD -i overlay0"), "{}", found[0].next);
 }
@@ -35,9 +35,9 @@ fn docker_drop_policy_is_named_with_its_remedy() {
 #[test]
 fn remedy_comes_after_the_owners_rules_and_before_the_one_that_drops_the_rest() {
     let closed = DOCKER.replace("jump DOCKER-USER\n", "jump DOCKER-USER\nip saddr 192.0.2.9 drop\ncounter reject\n");
-    assert!(problems(&closed, "overlay", "overlay0")[0].next.contains("iptables -I FORWARD 3 -i overlay0"));
-    let plain = problems(&closed.replace("DOCKER-USER", "mine"), "overlay", "overlay0");
-    assert!(plain[0].next.contains("nft insert rule ip filter FORWARD index 2 iifname overlay0"), "{plain:?}");
+    assert!(problems(&closed)[0].next.contains("iptables -I FORWARD 3 -i overlay0"));
+    let plain = problems(&closed.replace("DOCKER-USER", "mine").replace("ip filter", "ip own"));
+    assert!(plain[0].next.contains("nft insert rule ip own FORWARD index 2 iifname overlay0"), "{plain:?}");
 }
 
 #[test]
@@ -46,9 +46,9 @@ fn accepting_rules_silence_the_problem() {
         "		counter packets 0 bytes 0 return\n",
         "		iifname \"overlay0\" counter packets 0 bytes 0 accept\n		oifname \"overlay0\" counter packets 0 bytes 0 accept\n",
     );
-    assert_eq!(problems(&accepted, "overlay", "overlay0"), []);
+    assert_eq!(problems(&accepted), []);
     let half = accepted.replace("		oifname \"overlay0\" counter packets 0 bytes 0 accept\n", "");
-    assert_eq!(problems(&half, "overlay", "overlay0").len(), 1);
+    assert_eq!(problems(&half).len(), 1);
 }
 
 /// As firewalld 1.3 writes it, shortened.
@@ -79,33 +79,33 @@ const FIREWALLD: &str = r#"table inet firewalld {
 
 #[test]
 fn firewalld_that_rejects_what_it_does_not_know_is_named_until_it_has_zone_and_policy() {
-    assert_eq!(problems(FIREWALLD, "overlay", "overlay0"), []);
+    assert_eq!(problems(FIREWALLD), []);
     for line in [
         "		oifname \"overlay0\" jump filter_FWD_policy_overlayd-in\n",
         "		iifname \"overlay0\" goto filter_FWD_overlayd\n",
     ] {
-        let found = problems(&FIREWALLD.replace(line, ""), "overlay", "overlay0");
+        let found = problems(&FIREWALLD.replace(line, ""));
         assert_eq!(found.len(), 1, "{line}");
         assert_eq!(found[0].next.contains("--add-interface=overlay0"), line.contains("goto"), "{}", found[0].next);
         assert!(!found[0].next.contains("--new-"), "{}", found[0].next);
     }
     let open = FIREWALLD.replace("		reject with icmpx admin-prohibited\n", "").replace("overlay0", "x");
-    assert_eq!(problems(&open, "overlay", "overlay0"), [], "a reject with a condition is not an end");
+    assert_eq!(problems(&open), [], "a reject with a condition is not an end");
 }
 
 #[test]
 fn table_that_names_its_program_is_read_too() {
     let owned = FIREWALLD.replace("firewalld {", "firewalld { # progname firewalld");
     let text = format!("table inet overlay {{\n}}\n{owned}");
-    assert_eq!(problems(&text, "overlay", "overlay0"), []);
-    let found = problems(&text.replace("overlay0", "x"), "overlay", "overlay0");
+    assert_eq!(problems(&text), []);
+    let found = problems(&text.replace("overlay0", "x"));
     assert!(found.len() == 1 && found[0].next.contains("firewall-cmd"), "{found:?}");
 }
 
 #[test]
 fn accept_policy_is_no_problem() {
     let open = DOCKER.replace("policy drop", "policy accept");
-    assert_eq!(problems(&open, "overlay", "overlay0"), []);
+    assert_eq!(problems(&open), []);
 }
 
 #[test]
@@ -127,11 +127,7 @@ fn interface_in_another_zone_is_moved_and_the_undo_moves_it_back() {
 #[test]
 fn rules_and_keeper_of_one_table_say_nothing_of_another() {
     let mine = "table inet mine {\n\tchain f {\n\t\ttype filter hook forward priority 0; policy drop;\n\t}\n}\n";
-    let found = problems(
-        &format!("{}{FIREWALLD}{mine}", DOCKER.replace("policy drop", "policy accept")),
-        "overlay",
-        "overlay0",
-    );
+    let found = problems(&format!("{}{FIREWALLD}{mine}", DOCKER.replace("policy drop", "policy accept")));
     assert!(found.len() == 1 && found[0].next.contains("nft add rule inet mine f iifname overlay0"), "{found:?}");
 }
 
@@ -147,14 +143,31 @@ fn dropping_with(rules: &str) -> String {
 #[test]
 fn rules_that_admit_one_family_or_protocol_are_no_problem() {
     for rules in ["ip saddr 10.42.0.0/16 accept", "meta l4proto tcp accept"] {
-        assert_eq!(problems(&dropping_with(rules), "overlay", "overlay0"), [], "{rules}");
+        assert_eq!(problems(&dropping_with(rules)), [], "{rules}");
     }
 }
 
 #[test]
-fn chain_that_picks_among_our_packets_is_not_skipped() {
-    let must_see = |text: &str| must_see(&tables(text), "overlay", "overlay0");
-    assert_eq!(problems(&dropping_with("jump vet"), "overlay", "overlay0"), []);
-    assert!(must_see(&dropping_with("jump vet")) && must_see(DOCKER));
-    assert!(!must_see(&dropping_with("accept")) && !must_see(FIREWALLD));
+fn chain_that_picks_among_our_packets_is_no_problem() {
+    assert_eq!(problems(&dropping_with("jump vet")), []);
+}
+
+#[test]
+fn remedy_opens_no_published_port_that_the_chain_closes_on_a_bridge() {
+    let advice = |manager: &str, table: &str| {
+        problems(&DOCKER.replace("DOCKER-USER", manager).replace("ip filter", table)).remove(0).next
+    };
+    assert_eq!(
+        advice("ufw-before-forward", "ip filter"),
+        "as root: ufw route allow in on overlay0 && ufw route allow out on overlay0 from 10.42.1.0/24 && \
+         ufw route allow out on overlay0 from fd42:0:0:1::/64"
+    );
+    for (table, rules) in [
+        ("ip filter", ["-o overlay0 -s 10.42.1.0/24 ", "-o overlay0 -m conntrack --ctstate RELATED,ESTABLISHED "]),
+        ("ip6 own", ["oifname overlay0 ip6 saddr fd42:0:0:1::/64 ", "oifname overlay0 ct state established,related "]),
+    ] {
+        let advice = advice("mine", table);
+        assert!(rules.iter().all(|rule| advice.contains(rule)) && advice.matches("overlay0").count() == 3, "{advice}");
+    }
+    assert!(advice("DOCKER-USER", "ip filter").contains("-o overlay0 -m comment"), "Docker opens its own ports");
 }

@@ -9,6 +9,7 @@ use overlay_dataplane::policy::{CallDestination, SenderRule, SenderRules};
 use overlay_dataplane::{DecidedBy, HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{FilterAction, RuleProtocol};
 
+use super::relayed::RelayedPort;
 use super::translated::family;
 use super::{AFTER_DNAT, BEFORE_DNAT, NamedSets, pod_policy, refusals, rule_chains, rule_lines, uncached_verdict};
 use crate::PlumbingConfig;
@@ -25,6 +26,8 @@ pub(crate) struct PublishedPortCallers {
     pub(crate) unmasked_bridges: BTreeSet<String>,
     /// The protocols and ports of services' public addresses.
     pub(crate) public: BTreeSet<(u8, SocketAddr)>,
+    /// The ports whose IPv6 clients are relayed.
+    pub(crate) relayed: BTreeSet<RelayedPort>,
     /// The protocols and targets of the published ports that lead into a network which this host announces.
     pub(crate) to_announced_networks: BTreeSet<(u8, SocketAddr)>,
 }
