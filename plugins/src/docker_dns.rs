@@ -276,6 +276,11 @@ impl DockerDns {
         serde_json::from_str(&text).map(Some).map_err(damaged)
     }
 
+    /// All of dockerd's settings in the file.
+    pub(crate) fn object(&self) -> Result<Map<String, Value>, ApiError> {
+        self.parse(&self.read()?.unwrap_or_default())
+    }
+
     fn read(&self) -> Result<Option<String>, ApiError> {
         read(&self.file)
     }

@@ -13,6 +13,13 @@ pub(crate) fn option(name: &str) -> Option<PathBuf> {
     option_in(&String::from_utf8_lossy(&command_line), name).map(PathBuf::from)
 }
 
+/// The arguments of dockerd, if it runs.
+pub(crate) fn arguments() -> Vec<String> {
+    let command_line =
+        processes().next().and_then(|process| fs::read(process.join("cmdline")).ok()).unwrap_or_default();
+    String::from_utf8_lossy(&command_line).split('\0').map(str::to_owned).collect()
+}
+
 /// The path by which this process reaches a namespace that dockerd has mounted.
 ///
 /// If dockerd has private mounts, everybody else finds only an empty file there.

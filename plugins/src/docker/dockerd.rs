@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,7 +14,10 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::DOCKER_SOCKET;
+use super::bridge_options::{BridgeDefaults, HOST_BINDING};
+use super::refusal::CallRefusal;
 use crate::docker_dns::DockerDns;
+use crate::dockerd_process;
 use crate::implied_service::{ContainerOrigin, ServiceDefaults, tcp_ports};
 
 /// Signals that images name, with their numbers.
@@ -42,6 +46,7 @@ pub(crate) struct Dockerd {
     asleep: Mutex<Option<(bool, Instant)>>,
     layout: Mutex<Option<StorageLayout>>,
     settings: Mutex<Option<DockerDns>>,
+    arguments: Mutex<Option<Vec<String>>>,
 }
 
 /// The settings that decide where dockerd keeps a container's files.
@@ -72,6 +77,8 @@ impl LockProbe {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DockerNetwork {
     pub(super) name: String,
+    /// The address for ports that name none.
+    pub(super) host_binding: Option<IpAddr>,
     /// By the endpoint's id.
     pub(super) endpoints: BTreeMap<String, DockerEndpoint>,
 }
@@ -123,6 +130,7 @@ impl Dockerd {
             asleep: Mutex::new(None),
             layout: Mutex::new(None),
             settings: Mutex::new(None),
+            arguments: Mutex::new(None),
         }
     }
 
@@ -177,7 +185,17 @@ impl Dockerd {
         self.settings.lock().get_or_insert_with(DockerDns::of_host).clone()
     }
 
+    /// Its settings for its own bridges.
+    pub(super) fn bridge_defaults(&self) -> Result<BridgeDefaults, CallRefusal> {
+        let file = self
+            .settings()
+            .object()
+            .map_err(|error| CallRefusal::new(format!("overlayd: {}: {}", error.what, error.why)))?;
+        Ok(BridgeDefaults::of(&file, self.arguments.lock().get_or_insert_with(dockerd_process::arguments)))
+    }
+
     pub(super) fn forget_layout(&self) {
+        *self.arguments.lock() = None;
         *self.settings.lock() = None;
         *self.layout.lock() = None;
     }
@@ -281,7 +299,8 @@ pub(super) fn read_network(answer: &[u8]) -> io::Result<Option<DockerNetwork>> {
         Some((one["EndpointID"].as_str()?.to_owned(), DockerEndpoint { name, container }))
     };
     let endpoints = containers.as_object().into_iter().flatten().filter_map(endpoint).collect();
-    Ok(Some(DockerNetwork { name: body["Name"].as_str().unwrap_or_default().to_owned(), endpoints }))
+    let host_binding = body["Options"][HOST_BINDING].as_str().and_then(|text| text.parse().ok());
+    Ok(Some(DockerNetwork { name: body["Name"].as_str().unwrap_or_default().to_owned(), host_binding, endpoints }))
 }
 
 pub(super) fn parse_running_container(answer: &[u8], endpoint: &str) -> io::Result<Option<RunningContainer>> {

@@ -15,6 +15,7 @@ use super::barrier::{ContainerBarrier, DockerdPhase};
 use super::call::DockerCall;
 use super::dockerd::Dockerd;
 use super::inventory_entry::StalePart;
+use super::port_sockets::PortSockets;
 use super::refusal::CallRefusal;
 use super::sandboxes::SandboxTable;
 use super::state::PluginState;
@@ -22,7 +23,7 @@ use crate::daemon::timeouts::DaemonTimeouts;
 use crate::daemon::{BUDGET, DaemonSession};
 
 /// The prefix of the owner of everything created for Docker.
-pub(super) const OWNER_PREFIX: &str = "docker/";
+pub(super) const OWNER_PREFIX: &str = overlay_control::api::DOCKER_OWNER;
 /// The address space of pools that are ours.
 pub(super) const ADDRESS_SPACE: &str = "overlayd";
 /// The longest wait for a silent daemon while dockerd is starting, counted from the first silence.
@@ -61,6 +62,8 @@ pub(crate) struct DockerDriver {
     pub(super) dockerd: Arc<Dockerd>,
     pub(super) sandboxes: SandboxTable,
     /// It may be used while `state` is locked.
+    pub(super) port_sockets: PortSockets,
+    /// It may be used while `state` is locked.
     pub(super) barrier: ContainerBarrier,
     /// Whether a container has started or ended since their labels were last inspected.
     pub(super) have_containers_changed: AtomicBool,
@@ -92,6 +95,7 @@ impl DockerDriver {
             flush_lock: Mutex::new(()),
             dockerd: Arc::new(dockerd),
             sandboxes: SandboxTable::default(),
+            port_sockets: PortSockets::default(),
             barrier: ContainerBarrier::default(),
             have_containers_changed: AtomicBool::new(true),
             boot_wait_began: Arc::default(),

@@ -136,5 +136,8 @@ pub(super) struct JoinResponse {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct InterfaceName {
     pub(super) src_name: String,
-    pub(super) dst_prefix: &'static str,
+    pub(super) dst_prefix: String,
+    /// The whole name. dockerd reads it from 29.8 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) dst_name: Option<String>,
 }

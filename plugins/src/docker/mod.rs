@@ -6,6 +6,7 @@
 
 mod barrier;
 mod blocks;
+mod bridge_options;
 mod call;
 mod cluster;
 mod container;
@@ -24,6 +25,7 @@ mod message;
 mod naming;
 mod network;
 mod policy_routing;
+mod port_sockets;
 mod ports;
 mod primary;
 mod reconcile;
@@ -76,7 +78,7 @@ pub struct PluginPaths {
 /// # Errors
 /// When the state cannot be loaded or the socket cannot be obtained.
 pub fn serve(paths: &PluginPaths) -> io::Result<std::convert::Infallible> {
-    // Each container needs seven descriptors. The unit sets the limit itself, and forbids this call.
+    // Each container needs seven descriptors, and each published port one. The unit sets the limit itself, and forbids this call.
     let most = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     let mut passed = ListenFd::from_env();
@@ -88,6 +90,11 @@ pub fn serve(paths: &PluginPaths) -> io::Result<std::convert::Infallible> {
     let relays = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::DnsListeners::stored(&mut passed));
     std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(feed_watchdog()))?;
+
+    // Nor must a flood at a published port delay those queries.
+    let ports = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    driver.port_sockets.start(ports.handle().clone());
+    std::thread::Builder::new().name("ports".into()).spawn(move || ports.block_on(std::future::pending::<()>()))?;
 
     match driver.barrier.open() {
         Ok(()) => driver.barrier.watch(driver.state.lock().containers_to_watch()),

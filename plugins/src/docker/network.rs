@@ -7,7 +7,7 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, OmittedPart};
+use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, MAX_PUBLISHED_PORTS, OmittedPart};
 use overlay_control::{Code, ControlError};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::LabelSet;
@@ -15,6 +15,7 @@ use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
 
+use super::bridge_options;
 use super::cluster::{NETWORK_OPTION, checked};
 use super::driver::{ADDRESS_SPACE, CallDeadline, DockerDriver, OWNER_PREFIX, endpoint_name};
 use super::firewall;
@@ -35,8 +36,7 @@ const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 const MTU: &str = "com.docker.network.driver.mtu";
 const PORTS: &str = "com.docker.network.portmap";
-/// The maximum number of ports per container.
-const MAX_PORTS: usize = 4096;
+const INTERFACE_NAME: &str = "com.docker.network.endpoint.ifname";
 
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), CallRefusal> {
     match ids.iter().find(|id| !is_id(id)) {
@@ -80,7 +80,7 @@ pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, C
             }
             NETWORK_OPTION if text == DEFAULT_NETWORK => network.cluster = ClusterMapping::Default,
             NETWORK_OPTION => network.cluster = ClusterMapping::Named(checked(text)?),
-            _ if key.starts_with("com.docker.") => {}
+            _ if key.starts_with("com.docker.") => bridge_options::apply(&mut network, key, text)?,
             _ => {
                 let shown: String = key.chars().take(64).collect();
                 return Err(CallRefusal::new(format!(
@@ -95,8 +95,8 @@ pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, C
 pub(super) fn parse_ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, CallRefusal> {
     let Some(value) = options.get(PORTS).filter(|value| !value.is_null()) else { return Ok(None) };
     let ports: Vec<PortBinding> = serde_json::from_value(value.clone()).map_err(CallRefusal::unreadable)?;
-    if ports.len() > MAX_PORTS {
-        return Err(CallRefusal::new(format!("overlayd: more than {MAX_PORTS} published ports")));
+    if ports.len() > MAX_PUBLISHED_PORTS {
+        return Err(CallRefusal::new(format!("overlayd: more than {MAX_PUBLISHED_PORTS} published ports")));
     }
     Ok(Some(ports))
 }
@@ -119,6 +119,7 @@ impl DockerDriver {
     ) -> Result<Value, CallRefusal> {
         check_ids(&[&request.network])?;
         let mut network = parse_options(&request.options)?;
+        self.dockerd.bridge_defaults()?.check(request.options.get(GENERIC).and_then(Value::as_object))?;
         let mut pools = Vec::new();
         {
             let state = self.state.lock();
@@ -172,6 +173,7 @@ impl DockerDriver {
         let endpoints: Vec<String> =
             state.endpoints.iter().filter(|(_, one)| one.network == network).map(|(id, _)| id.clone()).collect();
         for id in endpoints {
+            self.port_sockets.release(&id);
             state.endpoints.change_anyway(&id, |endpoint| endpoint.deleted = true);
         }
         let is_its = |owner: &Option<String>| owner.as_deref() == Some(network);
@@ -211,6 +213,7 @@ impl DockerDriver {
             requester: requester.clone(),
             addresses,
             sandbox: None,
+            interface_name: call.options.get(INTERFACE_NAME).and_then(Value::as_str).map(str::to_owned),
             ports: parse_ports(&call.options)?.unwrap_or_default(),
             labels: labels(&call.options)?,
             container: None,
@@ -293,9 +296,14 @@ impl DockerDriver {
         firewall::set_device(&book.interface);
         self.sandboxes.set_ranges(&book);
         let lease = prepare(&mut daemon, &request)?;
+        let interface_name = InterfaceName {
+            src_name: lease.peer_interface.clone(),
+            dst_prefix: network.interface_prefix.unwrap_or_else(|| INTERFACE.to_owned()),
+            dst_name: endpoint.interface_name,
+        };
         let answer = self
             .routes_at_join(&mut daemon, call, &request, &book, splits, expects_more)
-            .map(|overlay| join_answer(&lease, &gateways, &overlay))
+            .map(|overlay| join_answer(&lease, interface_name, &gateways, &overlay))
             .and_then(|answer| found.iter().try_for_each(|it| it.report(&mut daemon, &call.endpoint)).map(|()| answer))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
         let answer = answer.inspect_err(|_| {
@@ -333,6 +341,7 @@ impl DockerDriver {
 
     /// Marks an endpoint as deleted, and begins to wait for its container's return.
     pub(super) fn forget_endpoint(&self, state: &mut PluginState, id: &str) {
+        self.port_sockets.release(id);
         state.note_owner(id);
         state.endpoints.change_anyway(id, |endpoint| endpoint.deleted = true);
         self.barrier.watch(state.containers_to_watch());
@@ -376,7 +385,12 @@ fn refuse_twice(state: &PluginState, siblings: &[&EndpointRecord], name: &str) -
     }
 }
 
-fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -> JoinResponse {
+fn join_answer(
+    lease: &EndpointLease,
+    interface_name: InterfaceName,
+    gateways: &[IpAddr],
+    overlay: &[Prefix],
+) -> JoinResponse {
     let text = |v6: bool| {
         let gateway = gateways.iter().find(|gateway| gateway.is_ipv6() == v6);
         gateway.map(ToString::to_string).unwrap_or_default()
@@ -397,7 +411,7 @@ fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -
         Some(StaticRoute { destination: prefix.to_string(), route_type: 0, next_hop: gateway.to_string() })
     });
     JoinResponse {
-        interface_name: InterfaceName { src_name: lease.peer_interface.clone(), dst_prefix: INTERFACE },
+        interface_name,
         gateway: text(false),
         gateway_v6: text(true),
         static_routes: on_link.chain(near).chain(by_gateway).collect(),
@@ -445,11 +459,12 @@ mod tests {
     fn join_leads_over_the_gateway_and_to_other_hosts_whatever_the_default_route() {
         let gateways: Vec<IpAddr> = vec!["10.42.1.4".parse().unwrap(), "fd42::4".parse().unwrap()];
         let overlay: Vec<Prefix> = vec!["10.42.0.0/16".parse().unwrap(), "fd42::/48".parse().unwrap()];
-        let answer = serde_json::to_value(join_answer(&lease(), &gateways, &overlay)).unwrap();
+        let name = InterfaceName { src_name: "op1".into(), dst_prefix: "eth".into(), dst_name: Some("wan".into()) };
+        let answer = serde_json::to_value(join_answer(&lease(), name.clone(), &gateways, &overlay)).unwrap();
         assert_eq!(
             answer,
             json!({
-                "InterfaceName": { "SrcName": "op1", "DstPrefix": "eth" },
+                "InterfaceName": { "SrcName": "op1", "DstPrefix": "eth", "DstName": "wan" },
                 "Gateway": "10.42.1.4", "GatewayIPv6": "fd42::4", "DisableGatewayService": false,
                 "StaticRoutes": [
                     { "Destination": "10.42.1.4/32", "RouteType": 1, "NextHop": "" },
@@ -459,14 +474,16 @@ mod tests {
                 ],
             })
         );
-        let one_family = join_answer(&lease(), &gateways[..1], &overlay);
+        let one_family = join_answer(&lease(), name, &gateways[..1], &overlay);
         assert_eq!((one_family.gateway_v6.as_str(), one_family.static_routes.len()), ("", 2));
     }
 
     #[test]
     fn options_are_read_or_refused_by_name() {
         let read = |value: Value| parse_options(value.as_object().unwrap());
-        let network = read(json!({ INTERNAL: true, GENERIC: { MTU: "1300", "com.docker.x": "y" } })).unwrap();
+        let network =
+            read(json!({ INTERNAL: true, GENERIC: { MTU: "1300", "com.docker.network.enable_ipv6": "false" } }))
+                .unwrap();
         assert_eq!((network.internal, network.mtu), (true, Some(1300)));
         assert!(read(json!({ GENERIC: null })).is_ok());
         assert_eq!(network.cluster, ClusterMapping::OfItsName);

@@ -164,6 +164,7 @@ impl DockerDriver {
                 daemon.remove(&stale.name)?;
             }
         }
+        self.hold_published_ports(&mut daemon)?;
         let book = daemon.addresses()?;
         self.sandboxes.set_ranges(&book);
         let AddressInventory { held, interface, .. } = book;
@@ -289,6 +290,10 @@ impl DockerDriver {
             }
             if let Some(known) = known {
                 state.note_engine(&network, engine.as_deref());
+                // The record of a network from 0.6.0 lacks it.
+                if known.host_binding.is_some() && state.network(&network).is_some_and(|it| it.host_binding.is_none()) {
+                    state.networks.change_anyway(&network, |network| network.host_binding = known.host_binding);
+                }
                 if let Err(error) = state.name_renamed(&known) {
                     eprintln!("{error}");
                 }

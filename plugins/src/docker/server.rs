@@ -27,8 +27,8 @@ use crate::daemon::timeouts::LONGEST_WAIT;
 
 /// The media type of dockerd's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
-/// The longest call read, in bytes.
-const MAX_CALL_BYTES: usize = 1 << 20;
+/// The longest call read, in bytes. dockerd lists each port of a published range, in about 100 bytes.
+const MAX_CALL_BYTES: usize = 16 << 20;
 /// The limit on concurrent connections. dockerd opens one per call in progress.
 const MAX_CONNECTIONS: usize = 256;
 /// The time limit for answering a call.

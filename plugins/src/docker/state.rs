@@ -107,6 +107,12 @@ pub(super) struct NetworkRecord {
     /// `-o com.docker.network.driver.mtu=N`.
     #[serde(default)]
     pub(super) mtu: Option<u16>,
+    /// The host's address for ports that name none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) host_binding: Option<IpAddr>,
+    /// The start of the names of its containers' interfaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) interface_prefix: Option<String>,
     /// The network of the cluster that its containers are in.
     #[serde(default)]
     pub(super) cluster: ClusterMapping,
@@ -148,6 +154,9 @@ pub(super) struct EndpointRecord {
     /// The namespace of the container, from Join to Leave.
     #[serde(default)]
     pub(super) sandbox: Option<String>,
+    /// The name that its interface should have in the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) interface_name: Option<String>,
     /// Ports to publish.
     #[serde(default)]
     pub(super) ports: Vec<PortBinding>,

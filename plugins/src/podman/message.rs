@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_control::api::MAX_PUBLISHED_PORTS;
 use overlay_control::api::PortProtocol;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 
 use crate::link::claims::HostPortMapping;
 use crate::link::{LinkError, LinkErrorKind};
-
-/// The maximum number of ports per container, which is also the most that a host can publish.
-const MAX_PORTS: usize = 4096;
 
 /// A network of podman.
 #[derive(Debug, Default, Deserialize)]
@@ -119,8 +117,8 @@ impl NetavarkCall {
                     let pair = range.host_port.checked_add(step).zip(range.container_port.checked_add(step));
                     let (host_port, container_port) = pair.ok_or_else(|| refused("its range goes beyond 65535"))?;
                     ports.insert(HostPortMapping { host_ip, host_port, container_port, protocol });
-                    if ports.len() > MAX_PORTS {
-                        return Err(refused(&format!("a host publishes at most {MAX_PORTS} ports")));
+                    if ports.len() > MAX_PUBLISHED_PORTS {
+                        return Err(refused(&format!("a host publishes at most {MAX_PUBLISHED_PORTS} ports")));
                     }
                 }
             }

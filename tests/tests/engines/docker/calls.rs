@@ -129,7 +129,7 @@ fn hostile_calls_are_refused_in_words_and_leave_nothing() {
         assert!(said.starts_with("overlayd: ") && answer["Error"] == answer["Err"], "{path}: {said}");
     }
     // More than a MiB, a head that never ends, and no HTTP at all: refused or closed, and others are served.
-    let (status, _) = call(&socket, "/IpamDriver.RequestPool", &"x".repeat((1 << 20) + 1));
+    let (status, _) = call(&socket, "/IpamDriver.RequestPool", &"x".repeat((16 << 20) + 1));
     assert_eq!(status, 400);
     let endless = format!("POST / HTTP/1.1\r\nX: {}", "y".repeat(1 << 20));
     assert!(exchange(&socket, &[endless.as_bytes()]).len() < 1024);

@@ -1,6 +1,7 @@
 //! The Docker plugin with the real dockerd on two hosts, and called as dockerd calls it.
 
 mod addresses;
+mod bridge_oracle;
 mod calls;
 mod chaos;
 mod compose;

@@ -73,10 +73,10 @@ pub(crate) fn published(overlay: &Overlay) -> Vec<PublishedPort> {
 }
 
 /// A server of datagrams in a container's network namespace; it has none in its image.
-struct Echo(Option<Child>);
+pub(super) struct Echo(Option<Child>);
 
 impl Echo {
-    fn start(docker: &Docker<'_>, container: &str) -> Echo {
+    pub(super) fn start(docker: &Docker<'_>, container: &str) -> Echo {
         let key = docker.run(&format!("inspect -f {{{{.NetworkSettings.SandboxKey}}}} {container}"));
         let words = ["nsenter", &format!("--net={key}"), "python3", "-c", ECHO];
         let mut child = docker.command(&words).stdout(Stdio::piped()).spawn().unwrap();
