@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct as _;
 use serde::{Serialize, Serializer};
 
-use crate::api::{ApiError, DefinitionRequest, Request, Response};
+use crate::api::{ApiError, DefinitionRequest, NatRequest, Request, Response};
 
 /// The version of the protocol this release speaks.
 pub const PROTOCOL_VERSION: u32 = 1;
@@ -127,17 +127,19 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> {
 /// Parses the body of a request.
 ///
 /// # Errors
-/// As [`decode`], and when it exceeds [`MAX_REQUEST_BYTES`] without being a [`DefinitionRequest`].
+/// As [`decode`], and when it exceeds [`MAX_REQUEST_BYTES`] without being a [`DefinitionRequest`] or a [`NatRequest`].
 pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "snake_case")]
     enum LargeRequest {
         Definition(DefinitionRequest),
+        Nat(NatRequest),
         Assess { request: Box<LargeRequest>, refuse_opening: bool },
     }
     fn plain(request: LargeRequest) -> Request {
         match request {
             LargeRequest::Definition(request) => request.into(),
+            LargeRequest::Nat(request) => request.into(),
             LargeRequest::Assess { request, refuse_opening } => {
                 Request::Assess { request: Box::new(plain(*request)), refuse_opening }
             }

@@ -1,4 +1,4 @@
-//! Reads other firewalls, and gives the command that opens one if it drops the overlay's packets. Only [`opening`] changes any.
+//! Reads other firewalls, and gives the command that opens one if it drops the overlay's packets. Only [`opening`] and `order` change any.
 //!
 //! This file gets their rules as text; the modules below judge that text.
 
@@ -8,6 +8,7 @@ pub mod input;
 pub mod internal;
 pub mod legacy;
 pub mod opening;
+pub(crate) mod order;
 pub mod refusals;
 pub mod saved;
 pub(crate) mod skipped;

@@ -93,11 +93,14 @@ struct AdmittedPackets<'a> {
 #[must_use]
 pub fn blocking_chains(tables: &[NftTable<'_>], host: ForwardingHost<'_>) -> Vec<BlockingChain> {
     let tun = host.tun;
+    let is_used = |found: &ForeignChain<'_>| {
+        host.own_prefixes.is_empty() || host.own_prefixes.iter().any(|own| found.table.sees(own.is_ipv4()))
+    };
     let blocking = |found: ForeignChain<'_>| BlockingChain {
         chain: found.to_string(),
         remedy: remedy(&found, tun, &overlay_packets(&found, host)),
     };
-    let mut all: Vec<BlockingChain> = closed_chains(tables, host.table, tun).map(blocking).collect();
+    let mut all: Vec<BlockingChain> = closed_chains(tables, host.table, tun).filter(is_used).map(blocking).collect();
     // ufw has a chain for each family and one command for both.
     all.dedup_by(|one, other| one.remedy == other.remedy);
     all

@@ -2,12 +2,11 @@
 //! and on a host where Docker has closed it after the overlay had begun to forward.
 //!
 //! These are the only rules that the daemon adds to another program's table by itself. Their comment tells them from all others.
-//! It keeps them, and those that `doctor --fix` and `setup` have added, behind the owner's rules.
 
 use overlay_formats::ruleset::NftTable;
 
 use super::forward::closed_chains;
-use super::{FirewallManager, ForeignChain, chains_at, may_act};
+use super::{FirewallManager, ForeignChain};
 use crate::{PlumbingError, nft};
 
 const COMMENT: &str = "comment \"overlayd node\"";
@@ -39,56 +38,6 @@ fn accept<'a>(chains: impl Iterator<Item = ForeignChain<'a>>, directions: &[Stri
     apply(&script).map(|()| !script.is_empty())
 }
 
-/// Moves our accept rules behind the owner's, in each forward chain where they would hide one. Returns whether any has moved.
-///
-/// # Errors
-/// When `nft` cannot be run or refuses.
-pub(crate) fn keep_last(tables: &[NftTable<'_>], ours: &str) -> Result<bool, PlumbingError> {
-    let mut script = String::new();
-    for found in chains_at("forward", tables, ours).filter(|found| !found.is_legacy()) {
-        let misplaced = misplaced_rules(&found);
-        if misplaced.is_empty() {
-            continue;
-        }
-
-        let listing = nft::run(&["-a", "-s", "list", "chain", &found.chain_path()], "")?.stdout;
-        let listing = String::from_utf8_lossy(&listing);
-        // The table and the chain have handles too.
-        let rules = listing.lines().filter_map(|rule| rule.trim().rsplit_once(" # handle "));
-        let rules: Vec<(&str, &str)> =
-            rules.filter(|(rule, _)| !rule.starts_with("chain ") && !rule.starts_with("table ")).collect();
-        // The chain has changed since it was read, which causes another check.
-        if rules.len() != found.chain.rules.len() || misplaced.iter().any(|at| !rules[*at].0.contains(super::COMMENT)) {
-            continue;
-        }
-
-        let path = found.chain_path();
-        let add = match found.end() {
-            Some(end) => format!("insert rule {path} handle {}", rules[end].1),
-            None => format!("add rule {path}"),
-        };
-        for (rule, handle) in misplaced.into_iter().map(|at| rules[at]) {
-            script += &format!("{add} {rule}\ndelete rule {path} handle {handle}\n");
-        }
-    }
-    apply(&script).map(|()| !script.is_empty())
-}
-
-/// The positions of our rules that stand before one of the owner's which may refuse a packet.
-fn misplaced_rules(found: &ForeignChain<'_>) -> Vec<usize> {
-    let rules = &found.chain.rules[..found.end().unwrap_or(found.chain.rules.len())];
-    let last_of_owner = rules.iter().rposition(|rule| may_act(rule)).unwrap_or(0);
-    let is_ours = |rule: &[&str]| {
-        let has_comment = |comment| rule.windows(2).any(|pair| pair == ["comment", comment]);
-        // The Docker plugin moves its own rules.
-        let is_fix = has_comment(super::COMMENT) && found.manager() != FirewallManager::Docker;
-        // Rules for replies hide no ban of new connections, and iptables could not list them once `nft` had written them.
-        let is_movable = !(found.is_of_iptables() && rule.contains(&"ct")) && !rule.contains(&"xt");
-        (is_fix || has_comment("overlayd node")) && rule.contains(&"accept") && is_movable
-    };
-    (0..last_of_owner).filter(|at| is_ours(&rules[*at])).collect()
-}
-
 /// Says whether a listing has rules that [`open`] has added.
 #[must_use]
 pub fn is_in(listing: &str) -> bool {
@@ -112,7 +61,7 @@ pub fn close(tun: &str) -> Result<(), PlumbingError> {
     apply(&script)
 }
 
-fn apply(script: &str) -> Result<(), PlumbingError> {
+pub(super) fn apply(script: &str) -> Result<(), PlumbingError> {
     if script.is_empty() {
         return Ok(());
     }

@@ -7,7 +7,7 @@ use overlay_formats::ruleset::{
 };
 use overlay_wire::packet::protocol::TCP;
 
-use super::forward::{CONTAINER, closed_chains};
+use super::forward::{CONTAINER, ForwardingHost, blocking_chains};
 use super::{chains_at, problem};
 use crate::PlumbingConfig;
 
@@ -29,7 +29,7 @@ pub fn judge(tables: &[NftTable<'_>], ours: &str, packet: &PacketPattern<'_>, en
 /// reported with their remedy instead.
 pub(crate) fn blocking_rule_problem(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
     let tun = PacketInterface::Named(&config.interface);
-    if closed_chains(tables, &config.nft_table, &config.interface).next().is_some() {
+    if !blocking_chains(tables, ForwardingHost::of(config)).is_empty() {
         return None;
     }
 

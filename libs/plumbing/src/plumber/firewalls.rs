@@ -145,7 +145,7 @@ impl ForeignFirewalls {
             Ok(false)
         };
         let outcome = match outcome {
-            Ok(false) => opening::keep_last(&ruleset::tables(listing), ours),
+            Ok(false) => firewall::order::keep_last(&ruleset::tables(listing), ours, tun),
             changed_or_failed => changed_or_failed,
         };
         // A chain that stays closed is reported as a problem.

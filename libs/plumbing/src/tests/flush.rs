@@ -132,7 +132,7 @@ fn marked_packets_pass_and_a_host_that_routes_for_others_does_so_without_its_tab
         scene.plumber.set_host_policy(&HostPolicy::default());
         scene.plumber.allow_failing_closed();
         // Both are repaired.
-        sh("ip xfrm policy flush; tc qdisc del dev $(ls /proc/sys/net/ipv4/conf | grep '^ov[0-9a-f]') clsact");
+        sh("ip xfrm policy flush; tc qdisc del dev $(ls /proc/sys/net/ipv4/conf | grep -E '^ov[0-9a-f]{10}') clsact");
         scene.container.sh("sh -ec 'ip addr del 192.168.1.77/32 dev eth0; ip addr del fd07:1::77/128 dev eth0'");
         assert_eq!(scene.plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(sh("ip xfrm policy").contains("dir fwd") && sh("tc qdisc show").contains("clsact"));

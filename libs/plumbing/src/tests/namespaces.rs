@@ -731,7 +731,7 @@ fn ports_of_one_request_are_published_together_or_not_at_all() {
         let range: Vec<PublishRequest> = (10_000..10_400).map(port).collect();
         let published = plumber.publish(&range, &[]).await.unwrap();
         assert!(published.len() == 400 && published.iter().all(|(_, is_new)| *is_new));
-        assert!(sh("nft list chain inet overlay-nat published").contains("udp dport 10399"));
+        assert!(sh("nft list chain inet overlay-nat published").contains("udp dport 10000-10399"));
         let again = plumber.publish(&range[..2], &[]).await.unwrap();
         assert!(again.iter().all(|(_, is_new)| !is_new));
         let taken = PublishRequest { owner: "other".into(), ..port(10_000) };

@@ -58,11 +58,12 @@ fn port_forms(overlay: &Overlay, first: u16) -> String {
     format!("{} -p {}-{}:79-80", forms.collect::<Vec<_>>().join(" "), first + 7, first + 8)
 }
 
-fn echoes(from: &View, to: SocketAddr) -> bool {
+/// The source of the echo of a datagram. On a host with several addresses, Docker's proxy may answer from another.
+fn echo_source(from: &View, to: SocketAddr) -> Option<SocketAddr> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = udp_socket(from.namespace(), (any, 0).into()).unwrap();
     socket.set_read_timeout(Some(PROBE)).unwrap();
-    socket.connect(to).and_then(|()| socket.send(b"who")).and_then(|_| socket.recv(&mut [0; 4])).is_ok()
+    Some(socket.send_to(b"who", to).and_then(|_| socket.recv_from(&mut [0; 4])).ok()?.1)
 }
 
 /// The ports from `first` on that answer a neighbour or the host itself.
@@ -80,7 +81,7 @@ fn scan(overlay: &Overlay, first: u16) -> BTreeSet<String> {
                 let to = SocketAddr::new(address, first + offset);
                 let way = move |protocol| format!("{name} {address} {protocol}+{offset}");
                 probes.push(scope.spawn(move || page(from, to, PROBE).map(|_| way("tcp"))));
-                probes.push(scope.spawn(move || echoes(from, to).then(|| way("udp"))));
+                probes.push(scope.spawn(move || echo_source(from, to).map(|_| way("udp"))));
             }
         }
         probes.into_iter().filter_map(|probe| probe.join().unwrap()).collect()
@@ -261,7 +262,8 @@ fn range_of_10_001_ports_is_published_as_one_rule() {
 
     let _server = Echo::start(&docker, "turn");
     for address in addresses(&overlay) {
-        wait_for("an echo", LIMIT, || echoes(&overlay.lab.switch(), (address, 10_000).into()).then_some(())).unwrap();
+        let to = SocketAddr::new(address, 10_000);
+        assert_eq!(wait_for("an echo", LIMIT, || echo_source(&overlay.lab.switch(), to)).unwrap().0, to);
     }
     assert_eq!(published(&overlay).len(), 20_002);
     let rules = run_in(&overlay.lab.view("h1").unwrap(), &["nft", "list chain inet overlay-nat published"]).unwrap();

@@ -187,7 +187,7 @@ fn restarts_of_the_firewall_open_nothing_whether_the_daemon_runs_or_not() {
     assert_eq!(receivers.each_ref().map(has_arrived), [false; 3]);
 
     // The control.
-    sh(&h1, "ip xfrm policy flush; tc qdisc del dev $(ls /proc/sys/net/ipv4/conf | grep '^ov[0-9a-f]') clsact");
+    sh(&h1, "ip xfrm policy flush; tc qdisc del dev $(ls /proc/sys/net/ipv4/conf | grep -E '^ov[0-9a-f]{10}') clsact");
     until("the scan to arrive", || {
         scan();
         receivers[..2].iter().all(has_arrived)

@@ -171,3 +171,11 @@ fn remedy_opens_no_published_port_that_the_chain_closes_on_a_bridge() {
     }
     assert!(advice("DOCKER-USER", "ip filter").contains("-o overlay0 -m comment"), "Docker opens its own ports");
 }
+
+#[test]
+fn chain_of_a_family_that_the_overlay_lacks_is_no_problem() {
+    let own_prefixes = ["10.42.1.0/24".parse().unwrap()];
+    let host = ForwardingHost { table: "overlay", tun: "overlay0", own_prefixes: &own_prefixes, is_node: false };
+    let count = |table| super::problems(&tables(&DOCKER.replace("ip filter", table)), host).len();
+    assert_eq!(["ip filter", "ip6 filter"].map(count), [1, 0]);
+}

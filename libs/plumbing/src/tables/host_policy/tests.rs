@@ -227,6 +227,8 @@ impl Ruleset {
                         self.any(&mut rest, |value| value.parse() == Ok(packet.flow.protocol)) != negated
                     }
                     "nfproto" => (next() == "ipv4") == ipv4,
+                    // These packets have none.
+                    "mark" => false,
                     other => panic!("meta {other}"),
                 },
                 "icmp" | "icmpv6" => {
@@ -297,8 +299,8 @@ impl Ruleset {
                     "reply" => match next() {
                         "proto-src" => ports && self.any(tokens, |value| in_range(value, packet.flow.dst_port)),
                         family => {
-                            assert_eq!(next(), "saddr");
-                            ipv4 == (family == "ip") && self.any(tokens, |value| holds(value, packet.flow.dst))
+                            let address = if next() == "saddr" { packet.flow.dst } else { packet.flow.src };
+                            ipv4 == (family == "ip") && self.any(tokens, |value| holds(value, address))
                         }
                     },
                     other => panic!("ct {other}"),
