@@ -180,7 +180,7 @@ mod tests {
             ("iifname \"docker0\" counter accept", Some(BlockedClients::ToSome)),
             ("iifname { \"lo\", \"docker0\" } accept", Some(BlockedClients::ToSome)),
             ("ip saddr @known accept", Some(BlockedClients::ToSome)),
-            ("meta protocol vmap { ip : jump a, ip6 : jump b }", Some(BlockedClients::ToSome)),
+            ("meta protocol . meta l4proto vmap { ip . udp : jump a }", Some(BlockedClients::ToSome)),
             ("ip daddr 10.42.1.1 counter accept", None),
             ("ip daddr { 10.42.0.0/16, 10.43.0.1 } accept", None),
             ("meta l4proto { tcp, udp } th dport 1024-65535 accept comment \"no drop\"", None),

@@ -57,6 +57,8 @@ pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
 pub const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// The plugin's state directory.
 pub const STATE_DIR: &str = "/var/lib/overlay-docker";
+/// `LimitNOFILE` in the unit.
+const MAX_DESCRIPTORS: u64 = 262_144;
 /// A sixth of `WatchdogSec` in the unit.
 const WATCHDOG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -79,8 +81,9 @@ pub struct PluginPaths {
 /// When the state cannot be loaded or the socket cannot be obtained.
 pub fn serve(paths: &PluginPaths) -> io::Result<std::convert::Infallible> {
     // Each container needs seven descriptors, and each published port one. The unit sets the limit itself, and forbids this call.
-    let most = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
+    let allowed = getrlimit(Resource::Nofile).maximum;
+    let raise = |most| setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
+    let _ = raise(allowed.max(Some(MAX_DESCRIPTORS))).or_else(|_| raise(allowed));
     let mut passed = ListenFd::from_env();
     let listener = listener(&mut passed, &paths.listen).map_err(|error| at(&paths.listen, &error))?;
     let driver = DockerDriver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));

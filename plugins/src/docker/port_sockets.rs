@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use overlay_control::api::{PortProtocol, PublishedPort};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -67,13 +68,17 @@ impl PortSockets {
             by_endpoint.remove(endpoint).into_iter().flatten().partition(|(key, _)| desired.contains_key(key));
         close(runtime, stale);
 
+        // Relays come first, because their ports do not work without a socket.
+        let mut missing: Vec<_> = desired.into_iter().filter(|(key, _)| !held.contains_key(key)).collect();
+        missing.sort_by_key(|(_, port)| !port.is_relayed());
+        // The rest is for relayed flows, and for the plugin's other work.
+        let room = (max_descriptors() / 8 * 5).saturating_sub(by_endpoint.values().map(BTreeMap::len).sum());
+
         let mut result = Ok(());
         let mut unreserved = None;
-        for (key, port) in desired {
-            if held.contains_key(&key) {
-                continue;
-            }
-            match self.open(runtime, port) {
+        for (key, port) in missing {
+            let is_full = || io::Error::other("the plugin's limit on open files is too low for so many ports");
+            match if held.len() < room { self.open(runtime, port) } else { Err(is_full()) } {
                 Ok(socket) => drop(held.insert(key, socket)),
                 Err(source) if port.is_relayed() => result = Err(PortSocketError { port: port.to_string(), source }),
                 Err(error) => unreserved = Some((port, error)),
@@ -107,6 +112,10 @@ impl PortSockets {
             PortProtocol::Udp => runtime.spawn(relay::datagrams(relay::receive(socket)?, port.target, limit)),
         }))
     }
+}
+
+fn max_descriptors() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
 }
 
 /// Binds a port's socket. A TCP socket that does not listen still refuses the calls that are not translated.

@@ -165,7 +165,7 @@ pub(super) mod tests {
         assert!(ports("", 80, 1, "sctp").unwrap_err().contains("TCP and UDP"));
         assert!(ports("here", 80, 1, "tcp").unwrap_err().contains("not an address"));
         assert!(ports("", 65_535, 2, "tcp").unwrap_err().contains("65535"));
-        assert!(ports("", 1, 60_000, "tcp").unwrap_err().contains("at most"));
+        assert!(ports("", 1, 60_000, "tcp,udp").unwrap_err().contains("at most"));
     }
 
     #[test]

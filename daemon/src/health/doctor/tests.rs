@@ -296,7 +296,9 @@ fn fixes_are_applied_once_and_undone_exactly() {
         let fixed = run(DoctorMode::Fix, &config, DaemonInputs::default()).await;
         assert_eq!(status(&fixed, "forward-chain"), FindingStatus::Fixed, "{fixed:?}");
         assert_eq!(status(&fixed, "forwarding-ipv4"), FindingStatus::Fixed);
-        assert!(sh("nft list ruleset").contains("oifname \"overlay0\" accept comment \"overlayd\""));
+        assert!(
+            sh("nft list ruleset").contains("oifname \"overlay0\" ip saddr 10.42.1.0/24 accept comment \"overlayd\"")
+        );
         let again = run(DoctorMode::Fix, &config, DaemonInputs::default()).await;
         assert_eq!(status(&again, "forward-chain"), FindingStatus::Ok);
         let undone = run(DoctorMode::Undo, &config, DaemonInputs::default()).await;

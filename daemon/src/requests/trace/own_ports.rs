@@ -113,7 +113,12 @@ impl PacketTracer {
         let selector = |end: IpAddr| {
             if tables.is_own_container(end) { view.selector(tables, end, end) } else { end.to_string() }
         };
-        let line = allowing_line(called.protocol, target.port(), &selector(called.src), &selector(target.ip()));
+        let mut to = selector(target.ip());
+        // A rule cannot name addresses of two families.
+        if called.src.is_ipv4() != target.is_ipv4() && to == target.ip().to_string() {
+            to = format!("host:{}", self.settings.config.load().node.name);
+        }
+        let line = allowing_line(called.protocol, target.port(), &selector(called.src), &to);
         let permit = match refusal.by {
             DecidedBy::Rule(place) => format!("the rule `{line}` in front of rule {}", place + 1),
             _ => format!("the rule `{line}`"),

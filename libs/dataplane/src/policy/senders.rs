@@ -254,12 +254,12 @@ mod tests {
     fn relayed_client_is_judged_by_its_ipv6_address_and_the_ipv4_target() {
         for (rules, is_refused) in [
             ("", false),
-            ("deny tcp/80 from 2001:db8::/32 to 10.42.1.5", true),
+            ("deny tcp/80 from 2001:db8::/32 to any", true),
             ("deny tcp/80 from any to 10.42.1.6", false),
             ("deny tcp/80 from 192.0.2.0/24 to any", false),
             ("allow tcp/80 from any to any http GET", true),
             ("allow tcp/80 from 10.42.0.0/16 to any\ndefault deny", true),
-            ("allow tcp/80 from 2001:db8::9 to 10.42.1.5\npublished closed", false),
+            ("allow tcp/80 from 2001:db8::9 to any\npublished closed", false),
         ] {
             let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
             let called =

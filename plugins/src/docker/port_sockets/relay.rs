@@ -46,7 +46,9 @@ pub(super) struct RelayLimit {
 
 impl Default for RelayLimit {
     fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(MAX_FLOWS)), last_report: Mutex::new(None) }
+        // A connection takes two descriptors.
+        let flows = MAX_FLOWS.min(super::max_descriptors() / 8);
+        Self { permits: Arc::new(Semaphore::new(flows)), last_report: Mutex::new(None) }
     }
 }
 
@@ -57,9 +59,7 @@ impl RelayLimit {
         let mut last_report = self.last_report.lock();
         if permit.is_none() && last_report.is_none_or(|at| at.elapsed() > Duration::from_secs(60)) {
             *last_report = Some(Instant::now());
-            eprintln!(
-                "IPv6 clients of {target} are refused: at most {MAX_FLOWS_PER_PORT} flows are relayed for a port, and {MAX_FLOWS} for all"
-            );
+            eprintln!("IPv6 clients of {target} are refused: the relay has too many flows");
         }
         permit
     }
