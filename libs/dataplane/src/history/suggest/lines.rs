@@ -161,6 +161,9 @@ impl SuggestedLines {
                 ));
             }
         }
+        for pairs in [&mut self.pairs, &mut self.of_devices] {
+            remove_covered(pairs);
+        }
         self.warnings.iter().cloned().collect()
     }
 
@@ -274,6 +277,17 @@ impl SuggestedLines {
             }
         }
     }
+}
+
+/// Removes the pairs that another with every protocol covers, as that of a device's network does. Their rules would never apply.
+fn remove_covered(pairs: &mut PortsByPair) {
+    let whole: BTreeSet<PairKey> =
+        pairs.keys().filter(|(.., protocol)| *protocol == RuleProtocol::Any).cloned().collect();
+    pairs.retain(|(from, to, protocol), _| {
+        let covers = |wider: &str| whole.contains(&(from.clone(), wider.to_owned(), RuleProtocol::Any));
+        let project = to.split_once('/').map(|(project, _)| project).filter(|_| to.starts_with("project:"));
+        !(*protocol != RuleProtocol::Any && covers(to) || project.is_some_and(covers))
+    });
 }
 
 /// Gives each call the names that it needs. Where several names lead to one address, the calls that were seen with only one of them
