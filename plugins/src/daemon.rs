@@ -194,6 +194,11 @@ impl DaemonSession {
         self.call(call::nat::List)
     }
 
+    /// Whether the daemon takes relayed ports. The last release stays in charge if its take-over fails, and refuses them.
+    pub(crate) fn takes_relayed_ports(&mut self) -> Result<bool, ControlError> {
+        Ok(!self.call(call::Version)?.version.starts_with("0.6."))
+    }
+
     pub(crate) fn commit(&mut self, lease: u64) -> Result<(), ControlError> {
         self.call(call::EndpointCommit { lease }).map(drop)
     }

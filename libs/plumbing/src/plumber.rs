@@ -208,7 +208,7 @@ impl Plumber {
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
         }
-        self.reconcile_fail_closed(scope, &links, &mut outcome);
+        self.reconcile_fail_closed(scope, &links, &unchecked, &mut outcome);
         self.reconcile_veths(&links, &unchecked, &mut outcome).await;
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
         if is_full && self.guards.are_active() && !self.links.has_unguarded() {
@@ -260,16 +260,23 @@ impl Plumber {
     }
 
     /// Installs what drops unmarked packets. A new link gets its filters while it is down, because adding them can lose a packet.
-    fn reconcile_fail_closed(&mut self, scope: ReconcileScope, links: &[HostLink], outcome: &mut ReconcileOutcome) {
+    fn reconcile_fail_closed(
+        &mut self,
+        scope: ReconcileScope,
+        links: &[HostLink],
+        unchecked: &BTreeSet<&str>,
+        outcome: &mut ReconcileOutcome,
+    ) {
         let is_full = scope == ReconcileScope::Everything;
         if is_full && self.guards.are_active() {
             self.fail_closed.reconcile_policies(&self.foreign_bridges.transit().overlay_only_families, outcome);
         }
 
-        let unchecked: BTreeMap<&str, &HostLink> =
-            links.iter().filter(|link| is_full || !link.up).map(|link| (link.name.as_str(), link)).collect();
+        let needs_check = |link: &&HostLink| is_full || !link.up && unchecked.contains(link.name.as_str());
+        let by_name: BTreeMap<&str, &HostLink> =
+            links.iter().filter(needs_check).map(|link| (link.name.as_str(), link)).collect();
         for lease in self.endpoints.leases().all_live().filter(|lease| self.guards.are_active_for(lease)) {
-            if let Some(link) = unchecked.get(lease.host_ifname.as_str()) {
+            if let Some(link) = by_name.get(lease.host_ifname.as_str()) {
                 self.fail_closed.plan(lease, link);
             }
         }

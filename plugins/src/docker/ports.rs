@@ -33,10 +33,11 @@ impl DockerDriver {
         if endpoint.ports.is_empty() || network.internal {
             return Ok(json!({}));
         }
-        let options = self.publish_options(&endpoint, network.host_binding)?;
+        let mut options = self.publish_options(&endpoint, network.host_binding)?;
         self.flush_pending_first(deadline);
         let _alone = self.lock_pending(deadline);
         let mut daemon = self.daemon(deadline)?;
+        options.relays = options.relays && daemon.takes_relayed_ports()?;
         let owner = owner(&call.endpoint);
         let held = publish(&mut daemon, &owner, &endpoint, options).and_then(|ports| {
             self.port_sockets

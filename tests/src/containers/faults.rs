@@ -52,9 +52,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let [running, other, gone] =
         [Pod::new(&lab, "h1", "stays")?, Pod::new(&lab, "h1", "other")?, Pod::new(&lab, "h1", "gone")?];
     let v4 = running.ok(&lab, "ADD")?.addresses()?[0];
-    wait_for("the running container to answer", LIMIT, || {
-        overlay_netns_harness::ping(&far.view, "-c 1 -W 0.3", &v4.to_string()).ok()?.is_lossless().then_some(())
-    })?;
+    let answers_ping =
+        || overlay_netns_harness::ping(&far.view, "-c 1 -W 0.3", &v4.to_string()).ok()?.is_lossless().then_some(());
+    wait_for("the running container to answer", LIMIT, answers_ping)?;
     let pings = Pings::start(&far.view, "-i 0.05 -W 30", &v4.to_string())?;
     let mut answers = Answers::default();
     for _ in 0..run.count(5, 1) {
@@ -65,8 +65,10 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // Without a namespace there is nothing to attach to; ending it is fine.
     answers.note("ADD without its namespace", &gone.call(&lab, "ADD")?, Some(&[4, 5, 7, 100, 102]));
     answers.note("DEL without its namespace", &gone.call(&lab, "DEL")?, None);
-    let back = flush(&lab)?;
+    // A flush closes the host until the tables are back.
     let report = pings.stop()?;
+    let back = flush(&lab)?;
+    wait_for("the running container to answer again", LIMIT, answers_ping)?;
     let left = attached(&lab)?;
     ensure!(left >= 1, "the running container is not attached any more");
     running.ok(&lab, "DEL")?;

@@ -285,12 +285,17 @@ impl Wire {
     }
 }
 
-/// Packets that the counters of a chain have counted.
+/// Packets that the counters of a chain have counted, and those that the filters on links have dropped before it.
 fn dropped(view: &View, chain: &str) -> Result<u64> {
     let words: Vec<&str> = ["nft", "list"].into_iter().chain(chain.split(' ')).collect();
     let text = run_in(view, &words)?;
     let counts = text.split("counter packets ").skip(1).filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-    Ok(counts.sum())
+    let qdiscs = run_in(view, &["tc", "-s", "qdisc", "show"])?;
+    let on_links = qdiscs
+        .split("qdisc clsact")
+        .skip(1)
+        .filter_map(|rest| rest.split_once("(dropped ")?.1.split(',').next()?.parse::<u64>().ok());
+    Ok(counts.chain(on_links).sum())
 }
 
 /// State that the host has learned from forged packets: foreign addresses behind the container's hardware address, and the traces

@@ -134,6 +134,12 @@ fn orphans_of_a_time_without_plugin_are_given_back() {
     drop(docker);
     let lib = overlay.lab.host("h1").unwrap().path("/var/lib/docker");
     std::fs::remove_dir_all(&lib).unwrap();
+    // A network whose engine the plugin has seen would be kept for that engine's return.
+    for file in std::fs::read_dir(overlay.lab.host("h1").unwrap().path("/var/lib/overlay-docker/networks")).unwrap() {
+        let path = file.unwrap().path();
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, text.replace("\"engine\"", "\"unseen\"")).unwrap();
+    }
     let docker = Docker::started(&overlay.lab, "h1");
     nothing_left(&overlay, "h1");
     drop(docker);
