@@ -8,13 +8,19 @@ use std::net::IpAddr;
 use serde_json::{Map, Value};
 
 use super::refusal::CallRefusal;
-use super::state::NetworkRecord;
 
 pub(super) const HOST_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
 const ICC: &str = "com.docker.network.bridge.enable_icc";
 const INTERFACE_PREFIX: &str = "com.docker.network.container_iface_prefix";
 /// The longest prefix that leaves room for a number in an interface's name.
 const MAX_PREFIX_BYTES: usize = 13;
+
+/// The options that the overlay honours.
+#[derive(Debug, Default)]
+pub(super) struct BridgeOptions {
+    pub(super) host_binding: Option<IpAddr>,
+    pub(super) interface_prefix: Option<String>,
+}
 
 /// dockerd's settings for all of its bridge networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,7 +74,7 @@ impl BridgeDefaults {
 }
 
 /// Applies one of Docker's own options to a network.
-pub(super) fn apply(network: &mut NetworkRecord, key: &str, value: &str) -> Result<(), CallRefusal> {
+pub(super) fn apply(network: &mut BridgeOptions, key: &str, value: &str) -> Result<(), CallRefusal> {
     let advice = match (key.strip_prefix("com.docker.network.").unwrap_or(key), boolean(value)) {
         _ if key == HOST_BINDING => match value.parse() {
             Ok(address) => {
@@ -146,7 +152,7 @@ mod tests {
             ("host_ipv6", None, "2001:db8::1"),
         ] {
             let key = format!("com.docker.network.{key}");
-            let applied = |value| apply(&mut NetworkRecord::default(), &key, value);
+            let applied = |value| apply(&mut BridgeOptions::default(), &key, value);
             assert!(accepted.is_none_or(|value| applied(value).is_ok()), "{key}");
             assert!(applied(refused).unwrap_err().to_string().contains(&key), "{key}");
         }

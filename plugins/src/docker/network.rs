@@ -15,7 +15,7 @@ use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
 
-use super::bridge_options;
+use super::bridge_options::{self, BridgeOptions};
 use super::cluster::{NETWORK_OPTION, checked};
 use super::driver::{ADDRESS_SPACE, CallDeadline, DockerDriver, OWNER_PREFIX, endpoint_name};
 use super::firewall;
@@ -70,6 +70,7 @@ fn hardware_address(endpoint: &str) -> String {
 pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, CallRefusal> {
     let internal = all.get(INTERNAL).and_then(Value::as_bool).unwrap_or(false);
     let mut network = NetworkRecord { internal, cluster: ClusterMapping::OfItsName, ..NetworkRecord::default() };
+    let mut of_bridge = BridgeOptions::default();
     for (key, value) in all.get(GENERIC).and_then(Value::as_object).into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
         match key.as_str() {
@@ -80,7 +81,7 @@ pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, C
             }
             NETWORK_OPTION if text == DEFAULT_NETWORK => network.cluster = ClusterMapping::Default,
             NETWORK_OPTION => network.cluster = ClusterMapping::Named(checked(text)?),
-            _ if key.starts_with("com.docker.") => bridge_options::apply(&mut network, key, text)?,
+            _ if key.starts_with("com.docker.") => bridge_options::apply(&mut of_bridge, key, text)?,
             _ => {
                 let shown: String = key.chars().take(64).collect();
                 return Err(CallRefusal::new(format!(
@@ -89,7 +90,7 @@ pub(super) fn parse_options(all: &Map<String, Value>) -> Result<NetworkRecord, C
             }
         }
     }
-    Ok(network)
+    Ok(NetworkRecord { host_binding: of_bridge.host_binding, interface_prefix: of_bridge.interface_prefix, ..network })
 }
 
 pub(super) fn parse_ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, CallRefusal> {

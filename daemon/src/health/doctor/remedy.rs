@@ -128,9 +128,22 @@ impl FixAction {
         match self {
             Self::Sysctl { key, old, .. } => write_sysctl(key, old),
             Self::Accept { handle: None, .. } => Ok(()),
-            _ => run(&self.undo_args()).map(drop),
+            // A rule that has been moved behind the owner's has another handle.
+            Self::Accept { chain, matches, .. } => run(&self.undo_args()).map(drop).or_else(|error| {
+                let handle = Some(find_handle(chain, matches).ok_or(error)?);
+                run(&Self::Accept { chain: chain.clone(), matches: Vec::new(), handle }.undo_args()).map(drop)
+            }),
+            Self::Run { .. } => run(&self.undo_args()).map(drop),
         }
     }
+}
+
+/// The present handle of an accept rule of ours.
+fn find_handle(chain: &[String], matches: &[String]) -> Option<u64> {
+    let list = ["nft", "-a", "list", "chain"].map(str::to_owned);
+    let listing = run(&[&list[..], chain.get(..CHAIN_ARGS)?].concat()).ok()?.replace('"', "");
+    let start = format!("{} accept comment overlayd # handle ", matches.join(" "));
+    listing.lines().find_map(|rule| rule.trim().strip_prefix(&start)?.parse().ok())
 }
 
 fn write_sysctl(key: &str, value: &str) -> Result<(), String> {

@@ -301,8 +301,12 @@ fn fixes_are_applied_once_and_undone_exactly() {
         );
         let again = run(DoctorMode::Fix, &config, DaemonInputs::default()).await;
         assert_eq!(status(&again, "forward-chain"), FindingStatus::Ok);
+        // The daemon moves a rule by adding it again.
+        sh(
+            r#"nft 'add rule inet theirs forward iifname overlay0 accept comment "overlayd"; delete rule inet theirs forward handle 3'"#,
+        );
         let undone = run(DoctorMode::Undo, &config, DaemonInputs::default()).await;
-        assert_eq!(undone.len(), 4, "{undone:?}");
+        assert_eq!(undone.len(), 6, "{undone:?}");
         assert!(undone.iter().all(|finding| finding.status == FindingStatus::Undone), "{undone:?}");
         assert_eq!(sh("nft list ruleset"), before);
         assert_eq!(sh_result("cat /proc/sys/net/ipv4/ip_forward").1.trim(), "0");
