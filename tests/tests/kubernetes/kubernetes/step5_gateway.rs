@@ -165,7 +165,7 @@ fn move_ingress(shared: &Fixture, stage: &Stage) -> Result<()> {
     stage.api.create(&ingresses("shop"), &web)?;
     let [check] = block(FROM_NGINX, "overlayctl kubernetes check")?;
     let found = check.run(cluster)?;
-    ensure!(["shop/web", "harmless: ", "proxy-buffer-size"].iter().all(|part| found.contains(part)), "{found}");
+    ensure!(found.contains("the same:\n  shop/web\n"), "{found}");
     for line in block::<3>(FROM_NGINX, "kubectl -n shop patch ingress web --dry-run")? {
         line.run(cluster)?;
     }
