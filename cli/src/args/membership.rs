@@ -315,7 +315,7 @@ pub(crate) struct RecoverArgs {
     /// Revoke these hosts too; names or ids.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) without: Vec<String>,
-    /// Show which hosts would be kept, and change nothing.
+    /// Open the key and show which hosts would be kept, but change nothing.
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -324,6 +324,11 @@ pub(crate) struct RecoverArgs {
 
 /// Parses a time as our commands print it, or an age.
 fn past_time(text: &str) -> Result<Timestamp, String> {
+    // A forgotten `d` would put the time after the theft.
+    if text.parse::<u64>().is_ok() {
+        return Err(format!("an age needs a unit, as in {text}d or {text}h"));
+    }
+
     let now = SystemTime::now();
     let time = match text.parse().or_else(|_| text.replace('Z', ".000Z").parse()) {
         Ok(time) => time,

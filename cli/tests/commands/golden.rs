@@ -57,7 +57,6 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("node-list", &["node", "ls"], 0),
     ("node-show", &["node", "show", "h2"], 0),
     ("ca-show", &["ca", "show"], 0),
-    ("ca-recover", &["ca", "recover", "recovery.key", "--since", "2026-01-31T12:00:00Z", "--dry-run"], 0),
     ("token-show", &["token", "show", "1112131415161718"], 0),
     ("endpoint-show", &["endpoint", "show", "web"], 0),
     ("limit-show", &["limit", "show", "web"], 0),
@@ -131,7 +130,7 @@ fn for_each_case(check: impl Fn(&Daemon, &str, &[&str], i32)) {
     }
 }
 
-fn compare(file: &str, have: &str) {
+pub(crate) fn compare(file: &str, have: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(path.parent().expect("inside a directory")).expect("a directory");

@@ -249,6 +249,17 @@ fn recovery_key_stays_in_its_file_and_opens_however_that_was_carried() {
     assert_eq!(code(&daemon.ctl(&["ca", "recovery-key", path, "--force", "--passphrase-file", &passphrase])), 1);
     assert_eq!(std::fs::read_to_string(&file).expect("still there"), text);
 
+    let rehearse = |file: &str, passphrase: &str, flags: &[&str]| {
+        let words = ["ca", "recover", file, "--since", "3d", "--dry-run", "--passphrase-file", passphrase];
+        daemon.ctl(&[&words, flags].concat())
+    };
+    crate::golden::compare("ca-recover.txt", &stdout(&rehearse(path, &passphrase, &[])));
+    crate::golden::compare("ca-recover.json", &stdout(&rehearse(path, &passphrase, &["--json"])));
+    let forgotten = secret(&directory.path().join("forgotten"), "another horse\n");
+    for failed in [rehearse("lost.key", &passphrase, &[]), rehearse(path, &forgotten, &[])] {
+        assert!(code(&failed) != 0 && stdout(&failed).is_empty(), "{}", stdout(&failed));
+    }
+
     let recover = |content: &str| {
         std::fs::write(&file, content).expect("written");
         daemon.ctl(&["ca", "recover", path, "--since", "3d", "--passphrase-file", &passphrase])
@@ -316,6 +327,7 @@ fn wrong_words_of_membership_are_said_with_exit_2() {
         &["ca", "pin", "h1"],
         &["ca", "recover", "recovery.key"],
         &["ca", "recover", "recovery.key", "--since", "yesterday"],
+        &["ca", "recover", "recovery.key", "--since", "3"],
         &["ca", "recover", "recovery.key", "--since", "2999-01-01T00:00:00Z"],
     ] {
         let output = daemon.ctl(arguments);

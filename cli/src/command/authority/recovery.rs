@@ -99,11 +99,12 @@ pub(super) fn recover(context: &mut Context<'_>, args: RecoverArgs) -> CliResult
     let mut request = RecoverRequest { since: args.since, keep: args.keep, without: args.without, authority: None };
     let mut recovery = context.membership(call::membership::CaRecover(request.clone()))?;
 
-    if !args.dry_run {
-        let pinned = context.membership(call::membership::RecoveryKeyShow)?;
-        context.disconnect();
-        let key = open(context, &args.file, args.passphrase.path.as_deref(), &pinned)?;
+    let pinned = context.membership(call::membership::RecoveryKeyShow)?;
+    context.disconnect();
+    // A dry run opens it too, so that a rehearsal finds a lost file or a forgotten passphrase.
+    let key = open(context, &args.file, args.passphrase.path.as_deref(), &pinned)?;
 
+    if !args.dry_run {
         let authority = CaKey::generate(&mut UnwrapErr(SysRng));
         let now_ms = Timestamp::from(SystemTime::now()).unix_ms();
         let last = last_statement(&pinned);

@@ -138,10 +138,12 @@ fn print_success(output: &mut Output, request: &SetupRequest, status: &Status) -
 
     let mut advice = Vec::new();
     for problem in &status.problems {
-        advice.push(match ProblemCode::from_name(&problem.code) {
-            Some(ProblemCode::NoBackup) => "`overlayctl ca export FILE` backs up the cluster's key".to_owned(),
-            _ => format!("see `overlayctl status`: {}", problem.what),
-        });
+        if ProblemCode::from_name(&problem.code) == Some(ProblemCode::NoBackup) {
+            advice.push("`overlayctl ca export FILE` backs up the cluster's key".to_owned());
+            advice.push("`overlayctl ca recovery-key FILE` lets you recover if it is stolen".to_owned());
+        } else {
+            advice.push(format!("see `overlayctl status`: {}", problem.what));
+        }
     }
     if status.peers.is_empty() {
         advice.push("`overlayctl node add USER@HOST` adds a host".to_owned());
