@@ -112,12 +112,14 @@ impl Context<'_> {
         if self.output.json {
             self.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
         } else {
-            // The daemon's own message is more specific than ours.
             match (changed, notes.is_empty()) {
+                // It may still have begun a trial, which the notes name.
                 (false, _) => self.output.note("unchanged")?,
                 (true, true) => self.output.note(done)?,
-                (true, false) => notes.iter().try_for_each(|note| self.output.note(note))?,
+                // The daemon's own message is more specific than ours.
+                (true, false) => {}
             }
+            notes.iter().try_for_each(|note| self.output.note(note))?;
         }
         Ok(exit::OK)
     }

@@ -244,6 +244,33 @@ fn boot_command_joins_again_after_a_removal_but_not_after_a_revocation() -> Resu
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn trial_is_always_named_and_is_refused_where_others_would_not_run_it() -> Result<()> {
+    if !can_use("lateclock", &[("command -v faketime", "faketime")]) {
+        return Ok(());
+    }
+    let fleet = Fleet::start("lateclock", 2)?;
+    let lab = &fleet.0.lab;
+    let _logs = lab.logs_on_failure();
+
+    fleet.expect(0, "h1", "service add web --port 80")?;
+    fleet.expect(0, "h1", "service set web --set timeout=7s --confirm 1h")?;
+    fleet.says(0, "h1", "service set web --set timeout=7s --confirm 2h", "overlayctl changes confirm")?;
+    fleet.expect(0, "h1", "changes rollback")?;
+
+    lab.stop_daemon("h2")?;
+    lab.start_daemon_under("h2", &with_clock("-3m"))?;
+    lab.wait_ready(LIMIT)?;
+
+    fleet.save("h2", &policy(7001))?;
+    fleet.says(1, "h2", "apply FILE --confirm 2m", "CLOCK")?;
+    ensure!(!fleet.expect(0, "h2", "export")?.contains("7001"), "the refused trial is active");
+    // A wrong clock must not keep anybody from closing a port.
+    fleet.expect(0, "h2", "apply FILE")?;
+    fleet.await_export("h1", "the policy", |export| export.contains("7001"))
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn what_has_expired_stays_expired_when_the_clock_goes_back() -> Result<()> {
     if !can_use("expired", &[("command -v faketime", "faketime")]) {
         return Ok(());

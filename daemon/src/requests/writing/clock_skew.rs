@@ -1,7 +1,27 @@
 //! Refuses cluster-wide definitions from a host whose clock is wrong.
 
 use overlay_control::{ApiError, Code};
+use overlay_routing::definitions::{DefinitionEdit, has_trial};
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::gossip::services::MAX_SKEW;
+
+/// Whether other hosts would treat an edit differently if its author's clock were wrong.
+pub(crate) fn depends_on_clock(edit: &DefinitionEdit) -> bool {
+    // They would take a trial for lapsed, and the author would test the old state.
+    let begins_trial = matches!(edit, DefinitionEdit::Write { key, content, .. } if has_trial(key, content));
+    // The time of writing settles conflicts over addresses and with hosts' configurations, except for these kinds.
+    let is_timeless = matches!(
+        edit.key().kind,
+        DefinitionKind::POLICY
+            | DefinitionKind::NETWORK
+            | DefinitionKind::GRANT
+            | DefinitionKind::DEVICE
+            | DefinitionKind::HOST
+            | DefinitionKind::KEPT_GUARDS
+            | DefinitionKind::SHADOW_POLICY
+    );
+    begins_trial || !is_timeless
+}
 
 /// Refuses a new definition if most other clocks are too far from this one, because the newest definition wins and one
 /// from the future takes effect late. `ahead` has each host's lead in seconds.

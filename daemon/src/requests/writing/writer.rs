@@ -19,7 +19,7 @@ use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::area::DefinitionArea;
-use super::clock_skew::check_clocks;
+use super::clock_skew::{check_clocks, depends_on_clock};
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
@@ -257,19 +257,7 @@ impl DefinitionWriter {
 
         let changing = edits.iter().filter(|edit| !trial::is_repetition(&current, edit, unix_ms()));
         let changed: Vec<DefinitionId> = changing.map(|edit| edit.key().clone()).collect();
-        // The time of writing settles conflicts over addresses and with hosts' configurations, except for these kinds.
-        if edits.iter().any(|edit| {
-            !matches!(
-                edit.key().kind,
-                DefinitionKind::POLICY
-                    | DefinitionKind::NETWORK
-                    | DefinitionKind::GRANT
-                    | DefinitionKind::DEVICE
-                    | DefinitionKind::HOST
-                    | DefinitionKind::KEPT_GUARDS
-                    | DefinitionKind::SHADOW_POLICY
-            )
-        }) {
+        if edits.iter().any(depends_on_clock) {
             check_clocks(&self.prober.ask_clocks().await)
                 .map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
         }
