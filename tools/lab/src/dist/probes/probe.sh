@@ -95,8 +95,8 @@ grep -q '"10.42.1.1"' /etc/docker/daemon.json
 plugin IpamDriver.RequestPool '{"AddressSpace":"overlayd"}' | grep -q '"Pool":"10.42.1.0/24"'
 main=$(systemctl show --property=MainPID --value overlay-docker)
 grep -q '^Seccomp:.2$' "/proc/$main/status"
-# NET_ADMIN, NET_RAW, SYS_PTRACE and SYS_ADMIN.
-grep -q '^CapBnd:.0000000000283000$' "/proc/$main/status"
+# NET_BIND_SERVICE, NET_ADMIN, NET_RAW, SYS_PTRACE and SYS_ADMIN.
+grep -q '^CapBnd:.0000000000283400$' "/proc/$main/status"
 overlayctl plugin docker remove
 fails test -e /etc/docker/daemon.json
 fails plugin Plugin.Activate ''
