@@ -13,6 +13,10 @@ const LIMIT: Duration = MAX_WAIT.saturating_mul(4);
 const DOMAIN: &str = "--domain example.test --acme-directory https://127.0.0.1:14000/dir";
 const IMAGE: &str = "tar -C /usr -c bin/busybox";
 const DOCKERD: &str = "systemctl show --value -p MainPID docker";
+/// The package's own script would choose a policy and make the users.
+const ENABLE_FIREWALLD: &str =
+    "cd /usr/share/polkit-1/actions; cp *FirewallD1.server.policy* org.fedoraproject.FirewallD1.policy
+     systemd-sysusers; systemctl reload-or-restart dbus; systemctl enable --now firewalld";
 /// Machines have no terminals until this has run.
 const TERMINALS: &str = "mkdir -p /dev/pts; mountpoint -q /dev/pts || mount -t devpts -o newinstance devpts /dev/pts";
 
@@ -60,7 +64,22 @@ fn interrupt(machine: &Machine, options: &str, program: &str, words: &str) {
     assert!(sh(machine, &script).ends_with("ended with 137"));
 }
 
-/// Copies files into a machine, and keeps those that it has.
+/// Publishes a web server at port 7001 from podman's bridge, and one at 7002 from the overlay.
+fn publish_on_bridge_and_overlay(host: &Machine) {
+    sh(host, &format!("{IMAGE} | podman import -q - box; podman network create -d overlayd front"));
+    for (network, port) in [("podman", 7001), ("front", 7002)] {
+        sh(host, &format!("podman run -d --network {network} -p {port}:80 box /bin/busybox httpd -f -p 80"));
+        host.until(&format!("busybox nc -w 5 127.0.0.1 {port} -e true"), LIMIT).unwrap();
+    }
+}
+
+/// Whether a neighbour can connect to each of those ports.
+fn published_ports_answer(lab: &Lab, wait: Duration) -> [bool; 2] {
+    let address = lab.host("h1").unwrap().underlay_v4();
+    let connect = |port: u16| netns::within(lab.switch().namespace(), || load::connect((address, port).into(), wait));
+    [7001, 7002].map(|port| connect(port).is_ok())
+}
+
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn guide_connects_docker_and_podman_without_a_restart_and_the_first_status_is_healthy() {
@@ -198,17 +217,8 @@ fn ufw_closes_published_ports_as_on_podmans_bridge_and_an_upgrade_repairs_the_ho
     let host = Machine::boot(&lab, "h1").unwrap();
     host.copy_in(&newest::unpacked_from("trixie").unwrap(), "usr etc", "/").unwrap();
     sh(&host, "ufw --force enable; overlayctl setup --yes");
-    sh(&host, &format!("{IMAGE} | podman import -q - box; podman network create -d overlayd front"));
-    for (network, port) in [("podman", 7001), ("front", 7002)] {
-        sh(&host, &format!("podman run -d --network {network} -p {port}:80 box /bin/busybox httpd -f -p 80"));
-        host.until(&format!("busybox nc -w 5 127.0.0.1 {port} -e true"), LIMIT).unwrap();
-    }
-    let address = lab.host("h1").unwrap().underlay_v4();
-    let open = |wait| {
-        let connect =
-            |port: u16| netns::within(lab.switch().namespace(), || load::connect((address, port).into(), wait));
-        [7001, 7002].map(|port| connect(port).is_ok())
-    };
+    publish_on_bridge_and_overlay(&host);
+    let open = |wait| published_ports_answer(&lab, wait);
     let briefly = Duration::from_secs(2);
     assert_eq!(open(briefly), [false, false]);
 
@@ -242,11 +252,33 @@ fn ufw_closes_published_ports_as_on_podmans_bridge_and_an_upgrade_repairs_the_ho
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn firewalld_treats_published_ports_as_on_podmans_bridge() {
+    let Some(lab) = start("sustrict", 1) else { return };
+    let host = Machine::boot(&lab, "h1").unwrap();
+    host.copy_in(&newest::unpacked_from("trixie").unwrap(), "usr etc", "/").unwrap();
+    sh(&host, &format!("{ENABLE_FIREWALLD}; overlayctl setup --yes"));
+    publish_on_bridge_and_overlay(&host);
+    assert_eq!(published_ports_answer(&lab, LIMIT), [true, true]);
+
+    let set_strict = |value: &str| {
+        sh(
+            &host,
+            &format!("sed -i 's/^StrictForwardPorts=.*/StrictForwardPorts={value}/' /etc/firewalld/firewalld.conf"),
+        );
+        sh(&host, "firewall-cmd --reload; podman network reload --all");
+    };
+    set_strict("yes");
+    assert_eq!(published_ports_answer(&lab, Duration::from_secs(2)), [false, false]);
+    host.until("overlayctl status | grep StrictForwardPorts=yes", LIMIT).unwrap();
+
+    set_strict("no");
+    assert_eq!(published_ports_answer(&lab, LIMIT), [true, true]);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn firewalld_is_opened_for_good() {
-    // The package's own script would choose a policy and make the users.
-    let enable = "cd /usr/share/polkit-1/actions; cp *FirewallD1.server.policy* org.fedoraproject.FirewallD1.policy
-                  systemd-sysusers; systemctl reload-or-restart dbus; systemctl enable --now firewalld";
-    check_firewall("sufwd", enable, "firewall-cmd", &["--add-egress-zone", "--reload"]);
+    check_firewall("sufwd", ENABLE_FIREWALLD, "firewall-cmd", &["--add-egress-zone", "--reload"]);
 }
 
 #[test]
