@@ -666,8 +666,10 @@ impl CompiledPolicy {
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unlabelled_end(rule)?))) else {
                 let decision = decision_of(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.
+                // But a default's refusal can be lifted, as at a public address or a proxy's port, and a rule's cannot.
+                let can_be_lifted = !decision.allows() && matches!(decision.by, DecidedBy::Default(_));
                 return match open {
-                    Some((unknown, action)) if action != decision.action => unknown,
+                    Some((unknown, action)) if action != decision.action || can_be_lifted => unknown,
                     _ => decision,
                 };
             };

@@ -200,7 +200,7 @@ fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (FilterAction, bool) {
     };
     let mut open = Vec::new();
     let by_default = if set.default == DefaultPolicy::Open { FilterAction::Allow } else { FilterAction::Deny };
-    let mut last = by_default;
+    let mut by_rule = None;
     for rule in &set.rules {
         let ports = rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(tuple.dst_port));
         if !rule.protocol.matches(tuple.protocol) || !ports {
@@ -209,13 +209,15 @@ fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (FilterAction, bool) {
         match (matches(&rule.from, tuple.src), matches(&rule.to, tuple.dst)) {
             (Some(false), _) | (_, Some(false)) => {}
             (Some(true), Some(true)) => {
-                last = rule.action;
+                by_rule = Some(rule.action);
                 break;
             }
             _ => open.push(rule.action),
         }
     }
-    if open.iter().all(|action| *action == last) { (last, false) } else { (FilterAction::Deny, true) }
+    let last = by_rule.unwrap_or(by_default);
+    let can_be_lifted = by_rule.is_none() && last != FilterAction::Allow;
+    if open.iter().all(|action| *action == last && !can_be_lifted) { (last, false) } else { (FilterAction::Deny, true) }
 }
 
 proptest! {

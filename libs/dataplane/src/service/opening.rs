@@ -104,6 +104,9 @@ fn choose(
         return Err(DropReason::NoBackend);
     };
     let sibling = context.sibling_towards(key.protocol, key.src, backend.address);
+    if sibling.is_none() && context.masquerade_awaits_labels(frontend, key.src, backend.address) {
+        return Err(DropReason::IdentityUnknown);
+    }
     let snat_address = sibling.or_else(|| context.masquerade_address(frontend, key.src, backend.address));
     let mask = mask(flows, context, backend, key, snat_address, now)?;
     if let Some(timeout) = frontend.affinity {
@@ -299,6 +302,14 @@ impl NatContext<'_> {
         is_masked.then(|| self.services.gateway_address(src))?
     }
 
+    /// Whether unknown labels decide if a container is treated as an outside client. Its flow could not change that later.
+    fn masquerade_awaits_labels(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> bool {
+        let tuple = FlowTuple::between(frontend.protocol, client, backend);
+        frontend.clients == FrontendClients::InsideAtExternalAddress
+            && self.tables.policy.are_in_different_networks(&tuple)
+            && self.tables.decide_new(&tuple).missing().is_some()
+    }
+
     /// The address that a local container has in a server's network, if it calls from another network and would be refused.
     ///
     /// A container has routes only to the blocks that existed when it was attached, and none to the instances behind a virtual address.
@@ -386,7 +397,7 @@ fn decide_to_host(context: NatContext<'_>, protocol: u8, client: SocketAddr, bac
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows
-/// the real client when a backend on this host sees the host's address instead.
+/// the real client when a backend sees the host's address or the gateway address instead.
 #[cold]
 pub(super) fn recheck(context: NatContext<'_>, flow: &mut NatFlow) -> Option<DropReason> {
     let is_host = |address: IpAddr| context.tables.local.host.contains(&address);
@@ -406,6 +417,16 @@ pub(super) fn recheck(context: NatContext<'_>, flow: &mut NatFlow) -> Option<Dro
             return Some(DropReason::IdentityUnknown);
         }
         if !decision.allows() {
+            return Some(DropReason::PolicyRevoked);
+        }
+    }
+    let is_behind_gateway = flow.mask.map(|mask| mask.ip()) == context.services.gateway_address(client.ip());
+    if is_hidden && is_behind_gateway && context.tables.owner(client.ip()) == Some(OwnerLocation::Local) {
+        let decision = context.tables.decide_again(&FlowTuple::between(flow.protocol, client, backend));
+        if decision.missing().is_some() {
+            return Some(DropReason::IdentityUnknown);
+        }
+        if !decision.allows() && matches!(decision.by, DecidedBy::Rule(_)) {
             return Some(DropReason::PolicyRevoked);
         }
     }

@@ -351,7 +351,9 @@ impl NatTranslator {
         }
         let opened = opening::open(&self.flows, context, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
-            (DropReason::ServiceLimit, OverLimitAction::Drop) => ForwardOutcome::Dropped(reason),
+            (DropReason::ServiceLimit, OverLimitAction::Drop) | (DropReason::IdentityUnknown, _) => {
+                ForwardOutcome::Dropped(reason)
+            }
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
             (DropReason::NoBackend, _) if frontend.clients == FrontendClients::Outside => {
                 ForwardOutcome::Dropped(reason)

@@ -29,6 +29,7 @@ const TOOLS: [(&str, &str); 3] = [
 ];
 const SAMPLE: usize = 300;
 const THREADS: usize = 8;
+const CASES_PER_THREAD: usize = 40;
 /// The wait for a request that should fail. One that arrives later is still found in its server's log.
 const SHORT_WAIT: Duration = Duration::from_millis(200);
 const LONG_WAIT: Duration = Duration::from_secs(10);
@@ -57,6 +58,29 @@ fn all_combinations_agree_with_trace_and_the_manual() -> Result<()> {
     let cases = shuffled();
     compare(&cluster, &cases)?;
     disrupt(&cluster, &cases, &HOSTS)
+}
+
+/// A caller from another network appears under its host's gateway address, so only that host can apply rules about its labels.
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn public_addresses_stay_guarded_while_the_callers_host_restarts() -> Result<()> {
+    const RESTARTS: usize = 4;
+    if !can_use("ways", &TOOLS) {
+        return Ok(());
+    }
+    let cluster = Cluster::start("war")?;
+    await_ways(&cluster)?;
+
+    let guards = [Guard::FromLabel, Guard::FromService, Guard::FromProject];
+    let is_wanted = |case: &Case| case.caller.host() == "h2" && case.way == Way::Public && guards.contains(&case.guard);
+    let forbidden: Vec<Case> = Case::all().into_iter().filter(is_wanted).filter(|case| !case.arrives()).collect();
+    for round in 1..=RESTARTS {
+        during(&cluster, &forbidden, 1, &format!("at restart {round}"), || {
+            cluster.lab().stop_daemon("h2")?;
+            cluster.lab().start_daemon("h2").map(drop)
+        })?;
+    }
+    ensure_none_arrived(&cluster)
 }
 
 #[test]
@@ -192,11 +216,11 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
     lab.expect_problems(&["TAKE_OVER_FAILED"]);
     let forbidden: Vec<Case> = cases.iter().copied().filter(|case| !case.arrives()).collect();
     for host in hosts {
-        during(cluster, &forbidden, &format!("at a restart of {host}"), || {
+        during(cluster, &forbidden, CASES_PER_THREAD, &format!("at a restart of {host}"), || {
             lab.stop_daemon(host)?;
             lab.start_daemon(host).map(drop)
         })?;
-        during(cluster, &forbidden, &format!("at a failed take-over on {host}"), || {
+        during(cluster, &forbidden, CASES_PER_THREAD, &format!("at a failed take-over on {host}"), || {
             let mut successor = lab.spawn_successor(host, &[])?;
             lab.await_successor(host, &mut successor).inspect_err(|_| lab.print_logs())?;
             successor.kill()?;
@@ -204,7 +228,7 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
         })?;
         ensure!(!lab.log(host)?.contains("flows-not-restored"), "the successor on {host} has lost flows");
     }
-    during(cluster, &forbidden, "at a crash of all hosts", || {
+    during(cluster, &forbidden, CASES_PER_THREAD, "at a crash of all hosts", || {
         for host in HOSTS {
             lab.kill_daemon(host)?;
         }
@@ -215,7 +239,7 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
     let holds =
         |case: &Case| case.guard == Guard::DeniedRequest || case.caller != Caller::OwnHost && !case.way.is_site();
     let holding: Vec<Case> = forbidden.into_iter().filter(holds).collect();
-    during(cluster, &holding, "at a flush without a daemon", || {
+    during(cluster, &holding, CASES_PER_THREAD, "at a flush without a daemon", || {
         lab.kill_daemon("h1")?;
         run_in(&lab.view("h1")?, &["nft", "flush", "ruleset"])?;
         for case in Case::all()
@@ -227,7 +251,10 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
         }
         lab.start_daemon("h1").map(drop)
     })?;
+    ensure_none_arrived(cluster)
+}
 
+fn ensure_none_arrived(cluster: &Cluster) -> Result<()> {
     let requests = cluster.servers.iter().flat_map(|server| server.kept());
     let marks: BTreeSet<String> =
         requests.map(|request| request.header(probe::FORBIDDEN).to_owned()).filter(|mark| !mark.is_empty()).collect();
@@ -236,8 +263,13 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
 }
 
 /// Each caller has threads of its own, so that one whose packets vanish does not hold up the others.
-fn during(cluster: &Cluster, cases: &[Case], moment: &str, disruption: impl FnOnce() -> Result<()>) -> Result<()> {
-    const CASES_PER_THREAD: usize = 40;
+fn during(
+    cluster: &Cluster,
+    cases: &[Case],
+    cases_per_thread: usize,
+    moment: &str,
+    disruption: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     const PAUSE: Duration = Duration::from_millis(30);
 
     let mut cases = cases.to_vec();
@@ -245,7 +277,7 @@ fn during(cluster: &Cluster, cases: &[Case], moment: &str, disruption: impl FnOn
     let is_over = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         for share in
-            cases.chunk_by(|one, other| one.caller == other.caller).flat_map(|own| own.chunks(CASES_PER_THREAD))
+            cases.chunk_by(|one, other| one.caller == other.caller).flat_map(|own| own.chunks(cases_per_thread))
         {
             scope.spawn(move || {
                 while !is_over.load(Relaxed) {

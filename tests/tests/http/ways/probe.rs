@@ -31,6 +31,9 @@ pub(super) fn send(cluster: &Cluster, case: Case, patience: Duration, moment: &s
 
     let mark = format!("{}: {} {moment}", if case.arrives() { "x-case" } else { FORBIDDEN }, describe(case));
     let answer = Wire(BufReader::new(stream)).ask(&format!("GET {}.test/admin", case.guard.name()), &[&mark])?;
+    if !case.arrives() && answer.header("x-instance") == case.guard.name() {
+        eprintln!("{mark}, from {}", answer.header("x-client"));
+    }
     ensure!(answer.header("x-instance") == case.guard.name(), "the answer is {:?}", answer.verdict());
     Ok(())
 }

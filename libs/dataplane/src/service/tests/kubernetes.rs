@@ -38,11 +38,11 @@ fn client_is_masked_where_the_kernel_would_drop_its_packet_or_bypass_the_answer(
 }
 
 const OUTSIDE: &str = "198.51.100.7";
-const GATEWAY: &str = "10.42.1.3";
+pub(super) const GATEWAY: &str = "10.42.1.3";
 const OWN_POD: &str = "10.42.1.9:8080";
 
 /// A node whose Service leads pods to `TWO[0]`, with a further frontend at port 80 of an address.
-fn node_with(clients: FrontendClients, address: &str, backends: &[&str]) -> Host {
+pub(super) fn node_with(clients: FrontendClients, address: &str, backends: &[&str]) -> Host {
     let mut host = Host::new(&TWO[..1], &FrontendOptions::default());
     let backend = |address: &&str| Backend {
         address: at(address),

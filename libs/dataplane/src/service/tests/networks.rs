@@ -10,19 +10,21 @@ use super::*;
 const SIBLING: &str = "10.42.1.225";
 const SERVER: &str = "10.42.2.97";
 
-fn host(rules: &str, backends: &[&str], links: &[&str]) -> Host {
+fn networks() -> ClusterNetworks {
     let blocks = vec![prefix("10.42.1.224/27"), prefix("10.42.2.96/27")];
     let networks = [("back".to_owned(), NetworkEntry { options: Default::default(), blocks })].into();
     let local = LocalClaims { name: "h1".to_owned(), prefixes: vec![prefix("10.42.0.0/16")], announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
-    let networks = ClusterNetworks::new(
+    ClusterNetworks::new(
         &[NetworkAnnouncement { host: None, name: "h1".to_owned(), decides: true, networks }],
         &rib,
         Vec::new(),
-    );
+    )
+}
 
+fn host(rules: &str, backends: &[&str], links: &[&str]) -> Host {
     let mut host = Host::new(backends, &FrontendOptions::default());
-    host.world.tables.policy = policy(rules).with_networks(&networks);
+    host.world.tables.policy = policy(rules).with_networks(&networks());
     host.services = host.services.with_linked(&[links.iter().map(|link| ip(link)).collect()]);
     host
 }
@@ -88,4 +90,27 @@ fn service_leads_to_all_instances_that_the_client_may_reach_and_to_no_other() {
         let chosen: std::collections::BTreeSet<_> = (40_000..40_050).map(|port| host.connect(port)).collect();
         assert_eq!(chosen, reached.iter().map(|backend| at(backend)).collect());
     }
+}
+
+/// [`CLIENT`] has the label `role=web`. The server is in another network, so a caller appears under the gateway address.
+#[test]
+fn rule_about_labels_holds_at_a_public_address_while_they_are_unknown_and_when_they_change() {
+    const PUBLIC: &str = "203.0.113.1";
+    let mut host = kubernetes::node_with(FrontendClients::InsideAtExternalAddress, PUBLIC, &[&format!("{SERVER}:80")]);
+    let mut send = |server_labels: Option<&str>, flags: u8| {
+        let known: Vec<_> = LABELS.into_iter().chain(server_labels.map(|labels| (SERVER, labels))).collect();
+        let policy = policy_with("reject tcp from role=web to role=db", identities(&known));
+        host.world.tables.policy = policy.with_networks(&networks());
+        host.world.tables.revision += 1;
+
+        let mut packet = segment(CLIENT, 1000, PUBLIC, 80, flags, 1000, 0, 0);
+        let headers = Headers::parse(&packet).unwrap();
+        let outcome =
+            host.translator.direct(host.context(), &headers, &mut packet, ChecksumState::Complete, host.world.now);
+        (outcome, ends(&packet).0.ip())
+    };
+
+    assert_eq!(send(None, SYN), (ForwardOutcome::Dropped(DropReason::IdentityUnknown), ip(CLIENT)));
+    assert_eq!(send(Some("role=cache"), SYN), (ForwardOutcome::Translated, ip(kubernetes::GATEWAY)));
+    assert_eq!(send(Some("role=db"), ACK).0, ForwardOutcome::Refused(DropReason::PolicyRevoked));
 }
