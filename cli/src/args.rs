@@ -81,6 +81,9 @@ pub(crate) struct Args {
     /// Without a command: `status`.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
+    /// The command's words, as in `nat add`.
+    #[arg(skip)]
+    pub(crate) path: String,
 }
 
 /// Options of every command.

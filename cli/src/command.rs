@@ -57,6 +57,7 @@ mod wait;
 use overlay_control::api::{ApiError, Done, Request};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Call, ControlClient};
+use overlay_wire::ShellWord;
 
 use self::assessment::ExposureCheck;
 use crate::args::{Args, Command};
@@ -110,7 +111,11 @@ impl Context<'_> {
     /// Prints the answer to a change.
     pub(crate) fn print_change(&mut self, Done { changed, notes }: Done, done: &str) -> CliResult {
         if self.output.json {
-            self.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
+            let mut answer = serde_json::json!({ "changed": changed, "notes": notes });
+            if let Some(id) = self.output.trial {
+                answer["trial"] = id.to_string().into();
+            }
+            self.output.object("change", &answer)?;
         } else {
             match (changed, notes.is_empty()) {
                 // It may still have begun a trial, which the notes name.
@@ -136,14 +141,14 @@ impl Context<'_> {
             code: refusal.code.clone(),
             what: format!("{noun} {name} was changed only in part"),
             why: format!("{}; restoring the {noun} failed too: {}", refusal.why, error.why),
-            next: format!("see its state with `overlayctl {noun} show {name}`, and set it again"),
+            next: format!("see its state with `overlayctl {noun} show {}`, and set it again", ShellWord(&name)),
         })
     }
 }
 
 /// Runs one command.
 pub(crate) fn run(args: Args, output: &mut Output) -> CliResult {
-    let assessment = ExposureCheck::of(args.command.as_ref(), args.global.refuse_opening)?;
+    let assessment = ExposureCheck::of(&args)?;
     let mut context = Context { socket: args.global.socket, client: None, assessment, output };
     let context = &mut context;
     if let Some(code) = kubernetes::run_on_nodes(context, args.command.as_ref())? {

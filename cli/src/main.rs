@@ -39,6 +39,6 @@ fn main() -> ExitCode {
     };
 
     let mut output = Output::new(&args.global);
-    let ended = command::run(args, &mut output).and_then(|code| output.finish().map(|()| code));
+    let ended = command::run(args, &mut output).and_then(|code| output.finish(code));
     ExitCode::from(ended.unwrap_or_else(|failure| failure.report(&mut output)))
 }

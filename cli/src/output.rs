@@ -7,6 +7,8 @@ use overlay_control::ControlError;
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use overlay_routes::printable::{printable_json, steers_terminal};
+use overlay_wire::ShellWord;
+use overlay_wire::definition::TrialId;
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
@@ -91,6 +93,10 @@ pub(crate) type CliResult = Result<u8, CliError>;
 pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
+    /// The trial that the command has asked for.
+    pub(crate) trial: Option<TrialId>,
+    /// The notes about reachable hosts on which the command's change is not active.
+    pub(crate) shortfalls: Vec<String>,
     terminal: Terminal,
     /// The lines about the entry points that the command has opened and closed.
     effects: Vec<String>,
@@ -102,6 +108,8 @@ impl Output {
         Self {
             json: global.json,
             quiet: global.quiet,
+            trial: None,
+            shortfalls: Vec::new(),
             terminal: Terminal::of_stdout(),
             effects: Vec::new(),
             out: BufWriter::new(Box::new(io::stdout())),
@@ -124,11 +132,22 @@ impl Output {
         self.effects.clear();
     }
 
-    /// Ends the output of a command that has not failed.
-    pub(crate) fn finish(&mut self) -> Result<(), CliError> {
+    /// Ends the output of a command that has not failed, and returns its exit code.
+    pub(crate) fn finish(&mut self, code: u8) -> CliResult {
         self.flush()?;
         self.effects.iter().for_each(|effect| self.remark(effect));
-        Ok(())
+
+        // `--quiet` has hidden the notes, but nobody may miss these.
+        if self.quiet && !self.json {
+            if let Some(id) = self.trial.filter(|id| *id != TrialId::NONE) {
+                self.warn(&format!(
+                    "this is rolled back unless you run `overlayctl changes confirm {}`",
+                    ShellWord(id)
+                ));
+            }
+            self.shortfalls.iter().for_each(|shortfall| self.warn(shortfall));
+        }
+        Ok(if code == exit::OK && !self.shortfalls.is_empty() { exit::DEGRADED } else { code })
     }
 
     /// Drops all further output, so that a failure which was dealt with does not occur again.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use overlay_wire::ShellWord;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 
@@ -464,7 +465,7 @@ impl ConfigChecker {
                     place,
                     "node.announce",
                     &format!("node.announce[{index}]"),
-                    &format!("overlayctl route rm {value}"),
+                    &format!("overlayctl route rm {}", ShellWord(&value)),
                 );
                 continue;
             }
@@ -500,7 +501,7 @@ impl ConfigChecker {
                 self.set_member_endpoint(parts, &name.value.0, endpoint);
             }
             let Some(encapsulation) = set.encapsulation else { continue };
-            let undo = format!("overlayctl peer set {} encapsulation=config", name.value.0);
+            let undo = format!("overlayctl peer set {} encapsulation=config", ShellWord(&name.value.0));
             let key = format!("member[{}].encapsulation", name.value.0);
             match parts.members.iter_mut().find(|member| member.name == name.value.0) {
                 // Members come and go independently of this file, and an entry for a departed one is harmless.
@@ -518,7 +519,7 @@ impl ConfigChecker {
         let mut names: BTreeSet<String> = parts.peers.iter().map(|peer| peer.name.clone()).collect();
         for raw in cli.peers {
             if let Some(name) = raw.name.as_ref().and_then(|name| names.get(&name.value.0)) {
-                let (path, undo) = (raw.path.clone(), format!("overlayctl peer rm {name}"));
+                let (path, undo) = (raw.path.clone(), format!("overlayctl peer rm {}", ShellWord(&name)));
                 self.conflict(raw.place, &path, &path, &undo);
                 continue;
             }
@@ -537,7 +538,12 @@ impl ConfigChecker {
             return;
         };
         if self.is_written(&key) {
-            self.conflict(endpoint.place, &key, &key, &format!("overlayctl peer set {name} endpoint=config"));
+            self.conflict(
+                endpoint.place,
+                &key,
+                &key,
+                &format!("overlayctl peer set {} endpoint=config", ShellWord(&name)),
+            );
             return;
         }
         let place = endpoint.place.clone();

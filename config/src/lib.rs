@@ -38,6 +38,7 @@ pub use membership::MembershipLayer;
 pub use origin::{OriginLayer, ValueOrigin};
 pub use problem::{ConfigProblem, ConfigProblems, FileLocation};
 pub use proxy::{HttpProxy, ProxyError};
+pub use reader::invisible_character;
 pub use schema::{ApplyMode, ContainerAccess, RelayConfig, ServicesConfig};
 pub use types::{
     Config, ForeignKind, ForeignPeer, Grant, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, MemberConfig,

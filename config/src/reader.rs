@@ -33,6 +33,17 @@ pub(crate) struct TomlSource<'a> {
     pub(crate) problems: Vec<ConfigProblem>,
 }
 
+/// Names an invisible character, such as one pasted from a web page, that makes the line of TOML at an offset invalid.
+#[must_use]
+pub fn invisible_character(text: &str, offset: usize) -> Option<String> {
+    let start = text.as_bytes().get(..offset)?.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let code = text[start..].split(['\n', '#']).next()?;
+    // Every second part is inside quotes, where any character is allowed.
+    let mut outside = code.split(['"', '\'']).step_by(2).flat_map(str::chars);
+    let found = outside.find(|c| !c.is_ascii() && (c.is_whitespace() || ('\u{200b}'..='\u{200f}').contains(c)))?;
+    Some(format!("the line holds the invisible character U+{:04X}: replace it with a plain space", u32::from(found)))
+}
+
 impl<'a> TomlSource<'a> {
     pub(crate) fn new(file: &str, text: &'a str) -> Self {
         let line_ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at).collect();
@@ -44,7 +55,8 @@ impl<'a> TomlSource<'a> {
         let (table, errors) = DeTable::parse_recoverable(self.text);
         for error in errors {
             let place = self.place(error.span().unwrap_or(0..0).start);
-            let what = self.invisible_in(place.line).unwrap_or_else(|| error.message().trim().replace('\n', ", "));
+            let invisible = error.span().and_then(|span| invisible_character(self.text, span.start));
+            let what = invisible.unwrap_or_else(|| error.message().trim().replace('\n', ", "));
             self.problems.push(ConfigProblem {
                 place,
                 key: String::new(),
@@ -54,19 +66,6 @@ impl<'a> TomlSource<'a> {
             });
         }
         table.into_inner()
-    }
-
-    /// Names an invisible character that makes a line invalid, such as one pasted from a web page.
-    fn invisible_in(&self, line: usize) -> Option<String> {
-        let start = line.checked_sub(2).and_then(|before| self.line_ends.get(before)).map_or(0, |end| end + 1);
-        let code = self.text.get(start..)?.split(['\n', '#']).next()?;
-        // Every second part is inside quotes, where any character is allowed.
-        let mut outside = code.split(['"', '\'']).step_by(2).flat_map(str::chars);
-        let found = outside.find(|c| !c.is_ascii() && (c.is_whitespace() || ('\u{200b}'..='\u{200f}').contains(c)))?;
-        Some(format!(
-            "the line holds the invisible character U+{:04X}: replace it with a plain space",
-            u32::from(found)
-        ))
     }
 
     pub(crate) fn place(&self, offset: usize) -> FileLocation {

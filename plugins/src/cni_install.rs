@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_config::durable;
 use overlay_control::{ApiError, Code};
+use overlay_wire::ShellWord;
 use serde_json::{Value, json};
 
 /// The plugin's file name, and the `type` in a network configuration.
@@ -135,12 +136,8 @@ impl CniInstall {
         let warnings = self.network_files().into_iter().take_while(is_other).map(|file| {
             let [name, ours] = [&file, &ours].map(|path| path.file_name().unwrap_or_default().display());
             let later = self.conf_dir.join(format!("90-{name}"));
-            format!(
-                "pods do not get this network: containerd and CRI-O take the first file, and {name} comes before {ours}; \
-                 to change that: mv {} {}",
-                file.display(),
-                later.display()
-            )
+            format!("pods do not get this network: containerd and CRI-O take the first file, and {name} comes before {ours}; \
+                 to change that: mv {} {}", ShellWord(file.display()), ShellWord(later.display()))
         });
         warnings.collect()
     }

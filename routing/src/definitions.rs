@@ -73,6 +73,12 @@ impl Definitions {
         self.tables.get(&kind).into_iter().flat_map(|table| table.values()).map(VersionRegister::current)
     }
 
+    /// Returns a snapshot with the versions of one kind.
+    #[must_use]
+    pub fn only(&self, kind: DefinitionKind) -> Self {
+        Self { tables: self.tables.get(&kind).map(|table| (kind, Arc::clone(table))).into_iter().collect() }
+    }
+
     /// Whether two snapshots have the same versions of a kind. This is quick unless they differ.
     #[must_use]
     pub fn has_same(&self, other: &Self, kind: DefinitionKind) -> bool {

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
-use overlay_wire::HostId;
+use overlay_wire::gossip::{Grant, GrantKind};
 use overlay_wire::membership::SignedCertificate;
+use overlay_wire::{HostId, Prefix};
 
 /// The means to reach a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,6 +29,12 @@ pub struct PastMember {
 }
 
 impl PastMember {
+    /// Its subnets at that moment.
+    pub fn subnets(&self) -> impl Iterator<Item = Prefix> {
+        let grants = self.certificate.certificate.grants.iter();
+        grants.filter(|grant| grant.kind() == GrantKind::Explicit).map(Grant::prefix)
+    }
+
     /// Its name at that moment.
     #[must_use]
     pub fn name(&self) -> &str {

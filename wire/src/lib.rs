@@ -42,9 +42,11 @@ pub mod release;
 pub mod replay;
 pub mod rewrite;
 pub mod service;
+mod shell;
 pub mod ttl;
 
 pub use encapsulation::{Cipher, Encapsulation, Mtu};
 pub use gossip::definition;
 pub use id::{HostId, PeerIndex};
 pub use prefix::Prefix;
+pub use shell::ShellWord;

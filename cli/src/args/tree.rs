@@ -22,7 +22,10 @@ pub(crate) fn tree() -> Command {
 
 /// Parses a command line, the program's name included.
 pub(crate) fn parse(argv: &[OsString]) -> Result<Args, clap::Error> {
-    Args::from_arg_matches(&tree().try_get_matches_from(argv)?)
+    let matches = tree().try_get_matches_from(argv)?;
+    let levels = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    let path = levels.map(|(name, _)| name).collect::<Vec<_>>().join(" ");
+    Ok(Args { path, ..Args::from_arg_matches(&matches)? })
 }
 
 /// Explains why a command line was refused, and names the help of the command that was meant.

@@ -1,11 +1,38 @@
-//! Has the daemon say which entry points a command's changes open and close, or refuse those that open any.
+//! Has the daemon say what a command's changes have done: the entry points that they open and close, the trial that they begin, and the
+//! hosts on which they are not active. With `--refuse-opening`, it refuses those that open any.
 
 use overlay_control::api::{ApiError, AssessedResponse, Request, Response};
 use overlay_control::codes::Code;
 
 use super::{Context, retry};
-use crate::args::Command;
+use crate::args::{Args, CaCommand, Command};
 use crate::output::CliError;
+
+/// The commands that may open something without the daemon being able to tell. For three more, that depends on their arguments.
+const UNASSESSED: [&str; 19] = [
+    "setup",
+    "init",
+    "join",
+    "invite",
+    "node add",
+    "node grant",
+    "node promote",
+    "ca import",
+    "ca pin",
+    "peer add",
+    "peer set",
+    "route add",
+    "nat add",
+    "endpoint add",
+    "endpoint label",
+    "instance add",
+    "config reload",
+    "plumbing remove",
+    "kubernetes remove",
+];
+
+/// The commands that report the entry points that they open and close.
+const REPORTING: [&str; 8] = ["diff", "apply", "changes", "policy", "site", "proxy", "device", "service"];
 
 /// The check that a command requests for the entry points that it opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,49 +43,71 @@ pub(super) enum ExposureCheck {
 }
 
 impl ExposureCheck {
-    pub(super) fn of(command: Option<&Command>, refuse_opening: bool) -> Result<Self, ApiError> {
-        use Command as C;
-        let is_assessed = matches!(
-            command,
-            Some(
-                C::Diff(_)
-                    | C::Apply(_)
-                    | C::Changes { .. }
-                    | C::Policy(_)
-                    | C::Site(_)
-                    | C::Proxy(_)
-                    | C::Device(_)
-                    | C::Service(_)
-            )
-        );
-
-        match (is_assessed, refuse_opening) {
-            (true, true) => Ok(Self::Refuse),
-            (true, false) => Ok(Self::Report),
-            (false, false) => Ok(Self::Off),
-            (false, true) => Err(cannot_assess(
-                "only diff, apply, changes, policy, site, proxy, device and service can tell what they open",
-            )),
+    pub(super) fn of(args: &Args) -> Result<Self, ApiError> {
+        let noun = args.path.split(' ').next().unwrap_or_default();
+        if !args.global.refuse_opening {
+            return Ok(if REPORTING.contains(&noun) { Self::Report } else { Self::Off });
         }
+
+        let may_open = match &args.command {
+            Some(Command::Doctor { fix, undo, .. }) => *fix || *undo,
+            Some(Command::Ca(CaCommand::Recover(recover))) => !recover.dry_run,
+            Some(Command::Plugin(_)) => args.path.ends_with(" install"),
+            _ => UNASSESSED.contains(&args.path.as_str()),
+        };
+        if !may_open {
+            return Ok(Self::Refuse);
+        }
+        let why = format!("`{}` may open something, and cannot tell what", args.path);
+        Err(ApiError::new(Code::WouldOpen, "nothing was changed", why, "run the command without --refuse-opening"))
     }
 }
 
-/// Sends a request. The notes about what it opens are kept for the end of the command.
+/// Sends a request. The notes about its effects are kept for the end of the command.
 pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, CliError> {
-    let refuse_opening = context.assessment == ExposureCheck::Refuse;
-    if refuse_opening && request.is_change() && !request.can_be_assessed() {
-        return Err(cannot_assess("cannot determine what this command opens").into());
-    }
-    if context.assessment == ExposureCheck::Off || !request.can_be_assessed() {
+    if !request.can_be_assessed() {
         return retry::send(context, &request);
     }
 
+    let refuse_opening = context.assessment == ExposureCheck::Refuse;
     let response = retry::send(context, &Request::Assess { request: Box::new(request), refuse_opening })?;
-    let answer: Box<AssessedResponse> = overlay_control::client::answer(response)?;
-    context.output.add_effects(answer.exposure.notes());
-    Ok(answer.response)
+    let AssessedResponse { response, exposure, shortfalls } = *overlay_control::client::answer::<Box<_>>(response)?;
+
+    if context.assessment != ExposureCheck::Off {
+        context.output.add_effects(exposure.notes());
+    }
+    context.output.shortfalls.extend(shortfalls);
+    match &response {
+        Response::DefinitionChanges(report) => context.output.trial = report.trial.or(context.output.trial),
+        Response::PolicyWritten(written) => context.output.trial = written.trial,
+        _ => {}
+    }
+    Ok(response)
 }
 
-fn cannot_assess(why: &str) -> ApiError {
-    ApiError::new(Code::WouldOpen, "nothing was changed", why, "run the command without --refuse-opening")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listed_commands_exist() {
+        let tree = crate::args::tree();
+        for path in UNASSESSED.into_iter().chain(REPORTING) {
+            assert!(path.split(' ').try_fold(&tree, |command, word| command.find_subcommand(word)).is_some(), "{path}");
+        }
+    }
+
+    #[test]
+    fn refusal_of_openings_passes_commands_that_read_or_close() {
+        let passes = |line: &str| {
+            let argv: Vec<_> = format!("overlayctl --refuse-opening {line}").split(' ').map(Into::into).collect();
+            ExposureCheck::of(&crate::args::parse(&argv).unwrap()).is_ok()
+        };
+        for line in ["status", "export", "doctor", "nat rm 80", "peer rm p", "node rm h2", "plugin docker remove"] {
+            assert!(passes(line), "{line}");
+        }
+        for line in ["doctor --fix", "nat add 80 web:80", "invite", "plugin docker install", "route add 10.0.0.0/8"] {
+            assert!(!passes(line), "{line}");
+        }
+    }
 }

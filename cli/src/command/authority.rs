@@ -78,7 +78,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: CaCommand) -> CliResult {
         CaCommand::Export { file, passphrase } => {
             // Ask before creating the file, so that aborting at the prompt leaves nothing behind.
             let passphrase = passphrase::read(passphrase.path.as_deref(), PassphraseKind::New)?;
-            // Create the file before asking the daemon, because an export takes its half of the pool permanently.
+            // Create the file before asking the daemon, because the first export takes its half of the pool permanently.
             let out = create(&file)?;
             let AuthorityExport { file: export, room } = context
                 .membership(call::membership::CaExport { passphrase })
@@ -87,15 +87,14 @@ pub(super) fn ca(context: &mut Context<'_>, verb: CaCommand) -> CliResult {
             if context.output.json {
                 context.output.object("ca-export", &serde_json::json!({ "file": file, "room": room }))?;
             } else {
-                let left = format!("this host can admit {room} more hosts; the next export takes up to half of that");
+                let left = format!("this host can admit {room} more hosts; further backups take nothing from that");
                 context.output.note(&format!("the authority's key is in {}", file.display()))?;
                 context.output.note(&left)?;
                 context.output.note("next: keep it away from this host, and its passphrase elsewhere")?;
             }
             if room <= LOW_CAPACITY {
                 context.output.remark(&format!(
-                    "this host can admit {room} more hosts: make no more exports here; earlier ones stay valid, and each holds capacity \
-                     that `overlayctl ca import` on another member brings back"
+                    "this host can admit {room} more hosts; `overlayctl ca import` on another member brings the backups' reserve into use"
                 ));
             }
             Ok(exit::OK)

@@ -6,6 +6,7 @@ use overlay_control::api::{Done, LostVersion, VersionSummary, call};
 use overlay_control::codes::exit;
 use overlay_control::{Call, first_names};
 use overlay_definitions::Definition;
+use overlay_wire::ShellWord;
 use serde_json::{Value, json};
 
 use self::choice::{check_restorable, choose, short_id};
@@ -141,11 +142,11 @@ fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), CliErr
     let id = short_id(version.lost.id);
     if version.overwritten_by.is_none() {
         output.note("to keep it: define it again, on a host with the `policy` permission")?;
-        return output.note(&format!("to drop it: overlayctl changes accept {id}"));
+        return output.note(&format!("to drop it: overlayctl changes accept {}", ShellWord(&id)));
     }
 
-    output.note(&format!("to put the lost version back: overlayctl changes restore {id}"))?;
-    output.note(&format!("to keep the active version: overlayctl changes accept {id}"))
+    output.note(&format!("to put the lost version back: overlayctl changes restore {}", ShellWord(&id)))?;
+    output.note(&format!("to keep the active version: overlayctl changes accept {}", ShellWord(&id)))
 }
 
 fn difference_of(version: &LostVersion) -> Vec<DiffLine> {

@@ -52,6 +52,8 @@ pub(super) fn export(context: &mut Context<'_>) -> CliResult {
         for note in &notes {
             output.warn(note);
         }
+        output
+            .remark("each host keeps its own forwards, instances, foreign peers, routes and limits; the file has none");
     }
     Ok(exit::OK)
 }
@@ -124,7 +126,13 @@ fn compare(context: &mut Context<'_>, args: &DiffArgs) -> CliResult {
         .notes
         .extend((!ended.is_empty()).then(|| format!("`apply` without --confirm would end the trial of {ended}")));
 
-    accepted.effects.retain(|_, effect| *effect != DefinitionEffect::Confirmed);
+    // The cluster equals the file only once no trial can take it elsewhere.
+    let AcceptedFile { before, desired, effects, .. } = &mut *accepted;
+    effects.retain(|_, effect| *effect != DefinitionEffect::Confirmed);
+    for key in before.on_trial.iter().filter(|key| desired.contains_key(key) == before.definitions.contains_key(key)) {
+        effects.entry(key.clone()).or_insert(DefinitionEffect::Confirmed);
+    }
+
     accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, DefinitionEffect::Removed)));
     let remaining = remaining_differences(&accepted);
     accepted.effects.extend(remaining);
@@ -154,8 +162,9 @@ fn remaining_differences(AcceptedFile { before, desired, .. }: &AcceptedFile) ->
 }
 
 fn print_differences(output: &mut Output, accepted: &AcceptedFile) -> Result<(), CliError> {
-    let lines = |key: &DefinitionId| {
-        difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key))
+    let lines = |key: &DefinitionId| match accepted.effects[key] {
+        DefinitionEffect::Confirmed => Vec::new(),
+        _ => difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key)),
     };
 
     if output.json {
@@ -176,7 +185,10 @@ fn print_differences(output: &mut Output, accepted: &AcceptedFile) -> Result<(),
         let heading = match effect {
             DefinitionEffect::Added => format!("{key} is only in the file"),
             DefinitionEffect::Removed => format!("{key} is only in the cluster; `apply --prune` removes it"),
-            DefinitionEffect::Changed | DefinitionEffect::Confirmed => format!("{key} differs"),
+            DefinitionEffect::Changed => format!("{key} differs"),
+            DefinitionEffect::Confirmed => {
+                format!("{key} matches the file only while its trial runs; `apply --prune` makes that permanent")
+            }
         };
         output.styled(&[(TextStyle::Heading, &heading)])?;
         difference::print(output, &lines(key))?;

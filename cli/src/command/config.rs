@@ -7,6 +7,7 @@ use overlay_config::{ApplyMode, Config, ConfigChange, EffectiveSetting, defaults
 use overlay_control::Call;
 use overlay_control::api::call;
 use overlay_control::codes::exit;
+use overlay_wire::ShellWord;
 
 use super::Context;
 use crate::args;
@@ -63,7 +64,10 @@ fn unreadable_warning(path: &Path, passwd: &str) -> Option<String> {
         (false, false) => 0o004,
     };
     (file.mode() & read_bit == 0).then(|| {
-        format!("the daemon runs as the user overlay, which may not read this file; run `chmod 644 {}`", path.display())
+        format!(
+            "the daemon runs as the user overlay, which may not read this file; run `chmod 644 {}`",
+            ShellWord(path.display())
+        )
     })
 }
 

@@ -7,6 +7,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RoutePlan, RouteQuery};
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{LabelSet, WeakLabels};
@@ -260,7 +261,7 @@ fn report(context: &mut Context<'_>, lease: &EndpointLease) -> CliResult {
     }
     let name = &lease.name;
     if !is_label(&name.to_ascii_lowercase()) {
-        context.output.remark(&format!("{name} has no DNS name below `ctr`, because such a name is one label without dots; give it one with `overlayctl dns name {name} NAME`"));
+        context.output.remark(&format!("{name} has no DNS name below `ctr`, because such a name is one label without dots; give it one with `overlayctl dns name {} NAME`", ShellWord(&name)));
     }
     Ok(exit::OK)
 }

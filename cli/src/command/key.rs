@@ -7,6 +7,7 @@ use overlay_config::PublicKey;
 use overlay_config::secret::{self, SecretFileError};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
+use overlay_wire::ShellWord;
 use rand_core::{Rng, UnwrapErr};
 use zeroize::Zeroizing;
 
@@ -44,7 +45,7 @@ fn written(path: &Path, error: &SecretFileError) -> ApiError {
     if exists {
         let next = format!(
             "`overlayctl key public {}` prints its public half; choose another path for a new key",
-            path.display()
+            ShellWord(path.display())
         );
         let what = format!("{} exists", path.display());
         return ApiError::new(Code::Conflict, what, "a key that is in use would be lost forever", next);

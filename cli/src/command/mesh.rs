@@ -15,6 +15,7 @@ use overlay_definitions::{DefinitionSet, file};
 use overlay_routes::ValidationError;
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::KeyTable;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::LabelSet;
 use overlay_wire::service::{MESH_META, ServiceDefinition};
@@ -242,7 +243,7 @@ fn misplaced(service: &str, key: &str) -> ApiError {
 
     let options = ServiceArgs::augment_args(clap::Command::new("set"));
     let next = if options.get_arguments().any(|argument| argument.get_long() == Some(&option)) {
-        format!("use `overlayctl service set {service} --{option} VALUE`")
+        format!("use `overlayctl service set {} --{option} VALUE`", ShellWord(&service))
     } else {
         format!(
             "see `overlayctl service set --help`, or write it under [service_definition.{service}] in the cluster's file"

@@ -2,6 +2,7 @@
 
 use overlay_control::api::{NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
@@ -56,7 +57,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: NetworkCommand) -> CliResult 
 fn lookalike(known: &[NetworkInfo], name: &str) -> Option<String> {
     let other = &known.iter().find(|network| network.name.eq_ignore_ascii_case(name))?.name;
     known.iter().all(|network| network.name != name).then(|| {
-        format!("{name} and {other} are two networks, which DNS cannot tell apart; `overlayctl network rm {name}` removes the new one")
+        format!("{name} and {other} are two networks, which DNS cannot tell apart; `overlayctl network rm {}` removes the new one", ShellWord(&name))
     })
 }
 

@@ -7,6 +7,7 @@ use overlay_control::Call;
 use overlay_control::api::{ApiError, CertificateInfo, Done, ProxyInfo, call};
 use overlay_control::codes::Code;
 use overlay_wire::HostId;
+use overlay_wire::ShellWord;
 
 use super::Context;
 use crate::args::LeaveArgs;
@@ -83,7 +84,7 @@ impl KeyOwner {
 
     fn forget_advice(&self) -> String {
         let name = if self.name.is_empty() { "NAME" } else { &self.name };
-        format!("`overlayctl node rm {name} --retired` on an issuer")
+        format!("`overlayctl node rm {} --retired` on an issuer", ShellWord(&name))
     }
 }
 
@@ -121,7 +122,10 @@ fn retire(context: &mut Context<'_>, own: &KeyOwner, proxy_state: &Path) -> CliR
     if let Some(proxy) = own.proxies.iter().find(|proxy| proxy.sole_key_holders.contains(&own.name)) {
         let name = &proxy.name;
         let why = format!("it has keys of the proxy {name} that no other running host has");
-        let next = format!("add a host with `overlayctl proxy set {name} --hosts`, and try again when its proxy runs");
+        let next = format!(
+            "add a host with `overlayctl proxy set {} --hosts`, and try again when its proxy runs",
+            ShellWord(&name)
+        );
         return Err(ApiError::new(Code::Conflict, "this host was not retired", why, next).into());
     }
 

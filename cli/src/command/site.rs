@@ -13,6 +13,7 @@ use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
 use overlay_routes::ValidationError;
 use overlay_routes::site::{self, CertificateSource, KeyTable};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::{Value, json};
 
@@ -224,7 +225,10 @@ fn print_list(output: &mut Output, list: &SiteList) -> Result<(), CliError> {
     output.table(&table, "no sites")?;
     let listed: BTreeSet<&String> = list.sites.iter().map(|site| &site.name).collect();
     for KeptGuardInfo { name, guards, .. } in list.kept_guards.iter().filter(|kept| !listed.contains(&kept.name)) {
-        output.note(&format!("{name} is not served, and keeps {guards} until `overlayctl site forget {name}`"))?;
+        output.note(&format!(
+            "{name} is not served, and keeps {guards} until `overlayctl site forget {}`",
+            ShellWord(&name)
+        ))?;
     }
     list.delegations
         .iter()

@@ -75,7 +75,13 @@ impl Daemon {
 /// Answers a request, which opens nothing if it asks about that.
 fn assessed(request: &Request, answer: &impl Fn(&Request) -> Answer) -> Answer {
     let Request::Assess { request, .. } = request else { return answer(request) };
-    let wrap = |response| Response::Assessed(Box::new(AssessedResponse { response, exposure: Default::default() }));
+    let wrap = |response| {
+        Response::Assessed(Box::new(AssessedResponse {
+            response,
+            exposure: Default::default(),
+            shortfalls: Vec::new(),
+        }))
+    };
     Ok(answer(request)?.into_iter().map(wrap).collect())
 }
 

@@ -1,6 +1,6 @@
 //! The requests that other tasks send to the director, and the handle that they send them with.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use overlay_director::DirectorInput;
 use overlay_director::coordinator::SitePublication;
 pub(crate) use overlay_director::sites::GossipInputs;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
+use overlay_routing::gossip::DeliveryOutcome;
 use overlay_routing::gossip::{MemberIntroduction, MemberView, PastMember};
 use overlay_wire::HostId;
 use overlay_wire::definition::DefinitionId;
@@ -88,7 +89,9 @@ pub(crate) enum StoreRequest {
     /// Store signed versions, and reply once the director has acted on them.
     Commit(Vec<Arc<DefinitionEntry>>, oneshot::Sender<()>),
     /// Wait for the members' acknowledgements, and reply with notes about those that are missing.
-    AwaitReceipts(oneshot::Sender<Vec<String>>),
+    AwaitReceipts(oneshot::Sender<BTreeMap<HostId, DeliveryOutcome>>),
+    /// Give these members more time to acknowledge the last commit.
+    OfferAgain(BTreeSet<HostId>),
     /// This generation is on disk.
     Saved(u64),
     /// This generation could not be written.

@@ -1,6 +1,7 @@
 //! Changes of the command line's layer of the configuration.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use overlay_config::{CliLayer, Config, ConfigProblems};
 use overlay_control::{ApiError, Code};
@@ -27,12 +28,18 @@ impl LayerEditor {
         let _one_at_a_time = self.settings.layer_lock.lock().await;
         let current = self.settings.config.load_full();
         let path = current.paths.cli_layer();
-        let old = CliLayer::load(&path).map_err(|problems| config_error(&problems))?;
+        let unsaved = self.settings.unsaved_layer.lock().clone();
+        let was_unsaved = unsaved.is_some();
+        let old = unsaved.map_or_else(|| CliLayer::load(&path), Ok).map_err(|problems| config_error(&problems))?;
         let mut new = old.clone();
         if !edit(&mut new, &current)? {
             return Ok(false);
         }
-        new.store(&path).map_err(|error| io_error(&error))?;
+        let is_saved = match new.store(&path) {
+            Ok(()) => true,
+            Err(_) if may_stop_an_attack(&old, &new) => false,
+            Err(error) => return Err(io_error(&error)),
+        };
         // Uses the active text, so that file edits that were never reloaded are not applied.
         let file = self.settings.file_text.lock().clone();
         let (file_name, layer_name) = (self.settings.path.display().to_string(), path.display().to_string());
@@ -53,12 +60,25 @@ impl LayerEditor {
             Err(problems) => Err(refused(&problems)),
         };
         if let Err(error) = outcome {
-            old.store(&path).map_err(|error| io_error(&error))?;
+            if is_saved {
+                old.store(&path).map_err(|error| io_error(&error))?;
+            }
             return Err(error);
+        }
+
+        *self.settings.unsaved_layer.lock() = (!is_saved).then_some(new);
+        if !is_saved && !was_unsaved {
+            tokio::spawn(save_later(Arc::clone(&self.settings)));
         }
         // The next underlay scan picks up manually set endpoints and host names.
         self.director.underlay_changed.notify_one();
         Ok(true)
+    }
+
+    /// The note about a change that is active, but not on disk.
+    pub(crate) fn unsaved_note(&self) -> Option<String> {
+        let note = "this host could not save the change, and would restart without it; free some disk space";
+        self.settings.unsaved_layer.lock().is_some().then(|| note.to_owned())
     }
 
     /// The policy that this host has of its own once the layer's is dropped.
@@ -67,6 +87,27 @@ impl LayerEditor {
         let config =
             Config::parse_all(&file, &self.settings.path.display().to_string(), self.settings.layer.as_ref(), None);
         Ok(config.map_err(|problems| refused(&problems))?.policy)
+    }
+}
+
+/// Whether a change removes a peer or a route, or replaces the policy.
+fn may_stop_an_attack(old: &CliLayer, new: &CliLayer) -> bool {
+    new.peers.len() < old.peers.len() || new.announce.len() < old.announce.len() || new.policy != old.policy
+}
+
+/// Tries to write the unsaved layer until the disk has it.
+async fn save_later(settings: Arc<DaemonSettings>) {
+    const RETRY: Duration = Duration::from_secs(2);
+    loop {
+        tokio::time::sleep(RETRY).await;
+        let _one_at_a_time = settings.layer_lock.lock().await;
+        let path = settings.config.load().paths.cli_layer();
+
+        let mut unsaved = settings.unsaved_layer.lock();
+        if unsaved.as_ref().is_none_or(|layer| layer.store(&path).is_ok()) {
+            *unsaved = None;
+            return;
+        }
     }
 }
 

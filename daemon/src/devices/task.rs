@@ -109,6 +109,7 @@ impl DeviceTask {
 
         let why = match (known.state, &known.host_name, failure) {
             (DeviceState::Active | DeviceState::Expired, ..) => return None,
+            (DeviceState::Banned, ..) => "an earlier `device rm` has banned its key".to_owned(),
             (DeviceState::HostGone, None, _) => "its host is no longer a member".to_owned(),
             (DeviceState::HostGone, Some(host), _) if known.is_here => format!("{host} has another subnet now"),
             // A member that is down has no routes, and is reported by itself.

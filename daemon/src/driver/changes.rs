@@ -117,6 +117,11 @@ impl Driver {
     }
 
     fn reload(&mut self) -> Result<Vec<overlay_config::ConfigChange>, ApiError> {
+        if self.parts.settings.unsaved_layer.lock().is_some() {
+            let why = "the disk has not taken a command's change yet, and a reload would undo it";
+            return Err(ApiError::new(Code::Io, "nothing was changed", why, "free some disk space, and try again"));
+        }
+
         let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
         let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
         let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));

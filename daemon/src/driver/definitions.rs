@@ -1,10 +1,13 @@
 //! Connects gossip's store of definitions to the tasks that change, read and save them.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_director::DirectorStep;
-use overlay_director::definitions::{DefinitionMonitor, delivery_notes};
+use overlay_director::definitions::DefinitionMonitor;
 use overlay_routing::definitions::Definitions;
+use overlay_routing::gossip::DeliveryOutcome;
+use overlay_wire::HostId;
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -16,7 +19,7 @@ use crate::state::definitions::DefinitionSnapshot;
 #[derive(Default)]
 pub(super) struct StoreLink {
     awaits_lock: Option<oneshot::Sender<Definitions>>,
-    awaits_acks: Option<oneshot::Sender<Vec<String>>>,
+    awaits_acks: Option<oneshot::Sender<BTreeMap<HostId, DeliveryOutcome>>>,
     monitor: DefinitionMonitor,
 }
 
@@ -34,8 +37,15 @@ impl Driver {
                 self.reply_after(&[DirectorStep::Catalogue], done, ());
             }
             StoreRequest::AwaitReceipts(done) => self.io.store.awaits_acks = Some(done),
-            StoreRequest::Saved(generation) => self.gossip.handle_definitions_saved(generation, now),
-            StoreRequest::Unsaved(generation) => self.gossip.handle_definitions_unsaved(generation, now),
+            StoreRequest::OfferAgain(hosts) => self.gossip.offer_definitions_again(hosts, now),
+            StoreRequest::Saved(generation) => {
+                self.activate_definitions();
+                self.gossip.handle_definitions_saved(generation, now);
+            }
+            StoreRequest::Unsaved(generation) => {
+                self.activate_definitions();
+                self.gossip.handle_definitions_unsaved(generation, now);
+            }
             StoreRequest::Unconfirmed(done) => {
                 _ = done.send(self.io.store.monitor.unconfirmed(&self.gossip, super::now()))
             }
@@ -43,6 +53,14 @@ impl Driver {
                 self.gossip.discard_unconfirmed(&keys, now);
                 self.reply_after(&[DirectorStep::Catalogue], done, ());
             }
+        }
+    }
+
+    /// Runs the steps that would otherwise wait for further changes. An author takes an acknowledgement to mean that they have run.
+    fn activate_definitions(&mut self) {
+        if self.gossip.owes_receipts() {
+            self.director.request(&[DirectorStep::Catalogue]);
+            self.run_iteration();
         }
     }
 
@@ -65,8 +83,7 @@ impl Driver {
             && let Some(deliveries) = self.gossip.deliveries()
             && let Some(done) = self.io.store.awaits_acks.take()
         {
-            let name_of = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
-            let _ = done.send(delivery_notes(&deliveries, name_of));
+            let _ = done.send(deliveries);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_wire::ShellWord;
 
 use crate::discovery::services::{OrphanedInstance, ServiceRegistry, UnreachableReason};
 
@@ -18,8 +19,9 @@ fn without_container(orphaned: &OrphanedInstance) -> Problem {
         what: format!("the instance {id} gets no connections"),
         why: format!("it was registered for the container {container}, which is no longer at {address}"),
         next: format!(
-            "`overlayctl instance rm {id}` if it has ended; start it with that address to have it back; register the instance again \
-             if another container is meant"
+            "`overlayctl instance rm {}` if it has ended; start it with that address to have it back; register the instance again \
+             if another container is meant",
+            ShellWord(&id)
         ),
     }
 }
@@ -29,7 +31,10 @@ fn unreachable(id: &str, cause: UnreachableReason) -> Problem {
     let (why, next) = match cause {
         UnreachableReason::OutOfPrefix(address) => (
             format!("its address {address} is no longer in this host's prefixes"),
-            format!("register it again at its new address, or remove it with `overlayctl instance rm {id}`"),
+            format!(
+                "register it again at its new address, or remove it with `overlayctl instance rm {}`",
+                ShellWord(&id)
+            ),
         ),
         UnreachableReason::Loopback(port) => (
             format!(

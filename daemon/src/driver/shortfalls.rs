@@ -7,6 +7,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routing::gossip::{Gossip, GossipShortfalls, MissingDocument};
 use overlay_wire::HostId;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::RecordKind;
 
 use super::DriverParts;
@@ -75,7 +76,10 @@ fn problems(found: &GossipShortfalls, name_of: impl Fn(HostId) -> String, now: I
         let (subject, effect) = subject_and_effect(first.kind);
         let owners = found.missing.iter().filter(is_overdue).filter(|it| it.kind == first.kind);
         let (why, next) = if first.has_room {
-            ("no member that answers has them", format!("`overlayctl doctor --peer {}`", name_of(first.owner)))
+            (
+                "no member that answers has them",
+                format!("`overlayctl doctor --peer {}`", ShellWord(name_of(first.owner))),
+            )
         } else {
             ("the members publish more than one host keeps", "see docs/reference/limits.md".to_owned())
         };

@@ -55,6 +55,7 @@ use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::DaemonSettings;
 pub(crate) use ephemeral::EphemeralWatch;
 use lent::LentIssuerState;
+use overlay_wire::ShellWord;
 use rights::AuthorityTransfers;
 
 /// Interval at which an idle issuer checks gossip for updates to its ledger.
@@ -80,6 +81,8 @@ pub(crate) struct IssuerTask {
     pub(crate) was_restored: bool,
     /// Whether the ledger failed to follow the members, and has to try again.
     pub(crate) needs_sync: bool,
+    /// Whether the ledger has a revocation that the disk has not taken yet.
+    pub(crate) is_unsaved: bool,
     /// The loan of the state, on a Kubernetes node.
     pub(crate) lent_state: LentIssuerState,
     pub(crate) transfers: AuthorityTransfers,
@@ -146,6 +149,9 @@ impl IssuerTask {
                 if has_updates || (self.needs_sync && work.is_none()) {
                     self.sync_ledger().await;
                 }
+            }
+            if let Some(issuer) = self.issuer.as_ref().filter(|_| self.is_unsaved) {
+                self.is_unsaved = self.write(issuer.state_bytes()).await.is_err();
             }
             let has_caught_up = *updates.borrow();
             match work {
@@ -228,6 +234,25 @@ impl IssuerTask {
                 }
             }
         }
+        self.apply(pending).await
+    }
+
+    /// The same for a revocation, which may be needed to stop an attack, and so does not wait for a failing disk.
+    ///
+    /// An issuer that restarts without it learns it from the members, and withdraws its tokens.
+    async fn commit_revocation<T>(&mut self, pending: PendingChange<T>) -> Result<T, ApiError> {
+        if self.lent_state.loan.is_some() {
+            return self.commit(pending).await;
+        }
+        self.is_unsaved = self.write(pending.state_bytes()).await.is_err();
+        self.apply(pending).await
+    }
+
+    fn unsaved_note(&self) -> Option<String> {
+        self.is_unsaved.then(|| "this host could not save the change yet; see `overlayctl status`".to_owned())
+    }
+
+    async fn apply<T>(&mut self, pending: PendingChange<T>) -> Result<T, ApiError> {
         let issuer = self.issuer.as_mut().ok_or_else(not_issuer)?;
         let value = issuer.commit(pending).map_err(not_committed)?;
         self.publish();
@@ -483,6 +508,7 @@ impl IssuerTask {
             .chain(still_named)
             .chain(its_tokens)
             .chain(unheard)
+            .chain(self.unsaved_note())
             .collect())
     }
 
@@ -505,8 +531,10 @@ impl IssuerTask {
             }
             IssuerRequest::RevokeToken(id) => {
                 let pending = self.issuer()?.revoke_token(id).map_err(|error| refused(&error))?;
-                self.commit(pending).await?;
-                Ok(done(format!("token {id} is withdrawn; hosts it admitted stay members")))
+                self.commit_revocation(pending).await?;
+                let mut notes = vec![format!("token {id} is withdrawn; hosts it admitted stay members")];
+                notes.extend(self.unsaved_note());
+                Ok(Response::Done { changed: true, notes })
             }
             IssuerRequest::RenewOwn => {
                 self.renew_own().await?;
@@ -515,7 +543,7 @@ impl IssuerTask {
             IssuerRequest::Revoke(host) => {
                 self.save_reason(host, RevocationReason::Compromised).await?;
                 let pending = self.trusted_issuer()?.revoke(host).map_err(|error| refused(&error))?;
-                let records = self.commit(pending).await?;
+                let records = self.commit_revocation(pending).await?;
                 Ok(Response::Done { changed: true, notes: self.publish_revocation(host, records).await? })
             }
             IssuerRequest::Forget(host, RevocationReason::Retired) if self.is_removable(host) => {
@@ -526,10 +554,13 @@ impl IssuerTask {
             IssuerRequest::Forget(host, reason) => {
                 self.save_reason(host, reason).await?;
                 let pending = self.trusted_issuer()?.forget(host, unix_now()).map_err(|error| refused(&error))?;
-                let forgotten = self.commit(pending).await?;
+                let forgotten = self.commit_revocation(pending).await?;
                 let mut notes = self.publish_revocation(host, forgotten.records).await?;
                 if reason == RevocationReason::Retired {
-                    notes.push(format!("proxies keep their keys; `overlayctl cert revoke {host}` still replaces them"));
+                    notes.push(format!(
+                        "proxies keep their keys; `overlayctl cert revoke {}` still replaces them",
+                        ShellWord(&host)
+                    ));
                 }
                 notes.extend(forgotten.freed.iter().map(|(prefix, at)| {
                     format!(

@@ -17,6 +17,7 @@ use overlay_routing::membership::{
     CaKey, DEFAULT_VALIDITY_SECS, GrantRefusal, Issuer, IssuerConfig, IssuerError, LedgerStateError, NodeAttributes,
     verify_certificate,
 };
+use overlay_wire::ShellWord;
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{ClusterSettings, SignedCertificate};
 use overlay_wire::policy::DefaultPolicy;
@@ -203,7 +204,10 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
         ),
         IssuerError::NameTaken => (
             "a member outside the cluster has its name".to_owned(),
-            format!("`kubectl -n overlay-system exec deployment/overlay-issuer -- overlayctl node rm {name}`"),
+            format!(
+                "`kubectl -n overlay-system exec deployment/overlay-issuer -- overlayctl node rm {}`",
+                ShellWord(&name)
+            ),
         ),
         IssuerError::Full("revoked hosts") => (error.to_string(), RECREATE_ADVICE.to_owned()),
         _ => (error.to_string(), "see the log of deployment/overlay-issuer; the node keeps trying".to_owned()),

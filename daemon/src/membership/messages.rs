@@ -81,8 +81,11 @@ pub(crate) enum IssuerRequest {
 #[derive(Debug)]
 pub(crate) struct RecoveryOrder {
     pub(crate) authority: CaKey,
-    pub(crate) statement: Record,
+    /// `None` for a rehearsal, which changes nothing.
+    pub(crate) statement: Option<Record>,
     pub(crate) plan: RecoveryPlan,
+    /// The Unix time since which this host remembers former members.
+    pub(crate) history_began: u64,
     /// The new authority's list of revoked ids.
     pub(crate) revoked: Vec<HostId>,
 }

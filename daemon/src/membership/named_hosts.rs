@@ -8,6 +8,7 @@ use overlay_control::{ProblemCode, first_names};
 use overlay_director::{ClusterView, privileged_hosts};
 
 use overlay_definitions::stored::StoredText as _;
+use overlay_wire::ShellWord;
 use overlay_wire::edge::EdgeDefinition;
 
 use crate::edge::EdgeState;
@@ -61,7 +62,10 @@ impl NamedHosts {
             code: ProblemCode::NameNotGranted.into(),
             what: format!("{name} does not count as the host that is named in {}", first_names(places)),
             why: "it chose that name itself when it joined, and a name alone grants no permissions".to_owned(),
-            next: format!("if it is the machine that you mean, run `overlayctl node grant {name}` on an issuer"),
+            next: format!(
+                "if it is the machine that you mean, run `overlayctl node grant {}` on an issuer",
+                ShellWord(&name)
+            ),
         };
         lacking.map(problem).collect()
     }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::is_private;
 use overlay_routing::membership::{ExportError, IssuerError};
+use overlay_wire::ShellWord;
 
 /// Hosts named at most in one message.
 const MAX_NAMED: usize = 10;
@@ -122,7 +123,7 @@ pub(super) fn retired() -> ApiError {
 pub(super) fn already_imported_error(name: &str) -> ApiError {
     ApiError::new(
         Code::Conflict,
-        format!("{name} has already imported this backup"),
+        format!("{name} has already imported this backup, or another of the same issuer"),
         "both hosts would give out the same subnets",
         format!("run `overlayctl ca export FILE` on {name}, and import that file here"),
     )
@@ -133,7 +134,7 @@ pub(super) fn subnets_left_to(twin: &str) -> ApiError {
         Code::Conflict,
         "no subnet is free on this issuer",
         format!("{twin} has imported the same backup, and this host leaves the free subnets to it"),
-        format!("invite on {twin}, or run `overlayctl node rm {twin}` if it is gone"),
+        format!("invite on {twin}, or run `overlayctl node rm {}` if it is gone", ShellWord(&twin)),
     )
 }
 
@@ -142,7 +143,7 @@ pub(super) fn issuer_silent(name: &str) -> ApiError {
         Code::Conflict,
         format!("the issuer {name} does not answer"),
         "it may have replaced the key or revoked hosts in the meantime, and that would be lost",
-        format!("bring it back, or run `overlayctl node rm {name}` if it is gone"),
+        format!("bring it back, or run `overlayctl node rm {}` if it is gone", ShellWord(&name)),
     )
 }
 

@@ -1,5 +1,5 @@
 //! The state files of a membership: `membership`, which every member has, `issuer`, which holds an issuer's ledger and the authority's
-//! secret key, and `stream`, for a host that has joined over TCP.
+//! secret key, and `stream`, for a host that has joined over TCP. During a recovery, `next-issuer` has the new ledger.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +17,7 @@ const MEMBERSHIP_VERSION: u16 = 1;
 const ISSUER_VERSION: u16 = 1;
 const MEMBERSHIP: &str = "membership";
 const ISSUER: &str = "issuer";
+const NEXT_ISSUER: &str = "next-issuer";
 const STREAM: &str = "stream";
 const STREAM_VERSION: u16 = 1;
 
@@ -25,6 +26,8 @@ struct StoreFiles {
     directory: Arc<StateDir>,
     membership: Mutex<(TwoSlotFile, Option<SavedMembership>)>,
     issuer: Mutex<TwoSlotFile>,
+    /// Set while that file exists. It is locked after `issuer`.
+    next_issuer: Mutex<Option<TwoSlotFile>>,
     stream: Mutex<TwoSlotFile>,
     /// Damage that was found and repaired at the start.
     damage: Vec<String>,
@@ -55,10 +58,12 @@ impl MembershipStore {
         }
         let (issuer, loaded) = TwoSlotFile::open(directory, ISSUER, ISSUER_VERSION)?;
         damage.extend(loaded.and_then(|loaded| loaded.damage));
+        let (next_issuer, loaded) = TwoSlotFile::open(directory, NEXT_ISSUER, ISSUER_VERSION)?;
         Ok(Self(Arc::new(StoreFiles {
             directory: Arc::clone(directory),
             membership: Mutex::new((membership, saved)),
             issuer: Mutex::new(issuer),
+            next_issuer: Mutex::new(loaded.map(|_| next_issuer)),
             stream: Mutex::new(stream),
             damage,
             is_closed: AtomicBool::new(false),
@@ -115,14 +120,25 @@ impl MembershipStore {
     /// # Errors
     /// When the file cannot be read or does not hold an issuer.
     pub(crate) fn issuer(&self) -> Result<Option<Issuer>, StateFileError> {
-        let loaded = TwoSlotFile::peek(&self.0.directory, ISSUER, ISSUER_VERSION)?;
+        // After a crash during a recovery, the saved membership says whether that has happened.
+        let trusted = self.saved_membership().map(|saved| saved.authorities).unwrap_or_default();
+        let is_trusted =
+            |issuer: &Issuer| issuer.trusted().iter().any(|key| trusted.iter().any(|saved| saved.0 == *key.as_bytes()));
+        match self.read_issuer(NEXT_ISSUER)?.filter(is_trusted) {
+            Some(recovered) => Ok(Some(recovered)),
+            None => self.read_issuer(ISSUER),
+        }
+    }
+
+    fn read_issuer(&self, name: &'static str) -> Result<Option<Issuer>, StateFileError> {
+        let loaded = TwoSlotFile::peek(&self.0.directory, name, ISSUER_VERSION)?;
         let Some(loaded) = loaded else { return Ok(None) };
         Issuer::restore(&loaded.payload).map(Some).map_err(|error| match error {
             overlay_routing::membership::LedgerStateError::Newer(version) => {
-                StateFileError::Newer { path: self.0.directory.path().join(ISSUER), version: version.into(), known: 1 }
+                StateFileError::Newer { path: self.0.directory.path().join(name), version: version.into(), known: 2 }
             }
             overlay_routing::membership::LedgerStateError::Damaged => StateFileError::Damaged {
-                path: self.0.directory.path().join(ISSUER),
+                path: self.0.directory.path().join(name),
                 why: "its checksum matches, but its content is invalid".to_owned(),
             },
         })
@@ -137,7 +153,35 @@ impl MembershipStore {
         if self.is_closed() {
             return Ok(());
         }
-        issuer.store(state)
+        issuer.store(state)?;
+        self.erase_next_issuer()
+    }
+
+    /// Saves the ledger of a recovered authority beside the present one, until [`Self::save_issuer`].
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub(crate) fn stage_issuer(&self, state: &[u8]) -> Result<(), StateFileError> {
+        let (file, _) = TwoSlotFile::open(&self.0.directory, NEXT_ISSUER, ISSUER_VERSION)?;
+        self.0.next_issuer.lock().insert(file).store(state)
+    }
+
+    /// Checks that the disk takes the copies that a recovery makes of a ledger.
+    ///
+    /// # Errors
+    /// When it does not.
+    pub(crate) fn check_space(&self, ledger_bytes: usize) -> Result<(), StateFileError> {
+        const COPIES: usize = 4;
+        const SCRATCH: &str = "rehearsal";
+        self.0.directory.replace(SCRATCH, &vec![0; COPIES * ledger_bytes])?;
+        self.0.directory.remove(SCRATCH)
+    }
+
+    fn erase_next_issuer(&self) -> Result<(), StateFileError> {
+        let mut next = self.0.next_issuer.lock();
+        next.as_mut().map(TwoSlotFile::erase).transpose()?;
+        *next = None;
+        Ok(())
     }
 
     /// Removes the issuer's state, and with it the authority's key.
@@ -145,7 +189,8 @@ impl MembershipStore {
     /// # Errors
     /// When a file cannot be removed.
     pub(crate) fn erase_issuer(&self) -> Result<(), StateFileError> {
-        self.0.issuer.lock().erase()
+        self.0.issuer.lock().erase()?;
+        self.erase_next_issuer()
     }
 
     /// Saves the membership durably, if it has changed.
@@ -195,6 +240,7 @@ impl MembershipStore {
         let mut issuer = self.0.issuer.lock();
         // The authority's key first: if it stays, this host is still a member and can leave again.
         issuer.erase()?;
+        self.erase_next_issuer()?;
         self.0.stream.lock().erase()?;
         membership.0.erase()?;
         membership.1 = None;

@@ -3,6 +3,7 @@
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routing::membership::{TokenEnd, TokenInUse, TokenView};
+use overlay_wire::ShellWord;
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::TokenId;
 
@@ -39,6 +40,9 @@ pub(super) fn warning(token: &TokenInUse, unix_now: u64) -> Option<Problem> {
         code: ProblemCode::TokenEnding.into(),
         what,
         why: "hosts have joined with it, and others may still be set up to".to_owned(),
-        next: format!("give them a new token from `overlayctl invite`, and run `overlayctl token revoke {id}`"),
+        next: format!(
+            "give them a new token from `overlayctl invite`, and run `overlayctl token revoke {}`",
+            ShellWord(&id)
+        ),
     })
 }

@@ -10,6 +10,7 @@ use overlay_control::{ApiError, Code};
 
 use overlay_forwarder::device::DeviceError;
 use overlay_forwarder::underlay::SocketError;
+use overlay_wire::ShellWord;
 
 pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::Internal, what, error.to_string(), "report this with the log lines around it")
@@ -98,9 +99,9 @@ fn tun_refused(what: String, opening: Option<io::Error>) -> ApiError {
 /// The remedy for a key file that only has the wrong mode or owner. Replacing such a key would be a mistake.
 pub(crate) fn key_remedy(error: &SecretFileError) -> Option<String> {
     match error {
-        SecretFileError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", path.display())),
+        SecretFileError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", ShellWord(path.display()))),
         SecretFileError::Io { path, error } if error.kind() == io::ErrorKind::PermissionDenied => {
-            Some(format!("give it to the daemon's user: `chown overlay: {}`", path.display()))
+            Some(format!("give it to the daemon's user: `chown overlay: {}`", ShellWord(path.display())))
         }
         _ => None,
     }
@@ -109,7 +110,9 @@ pub(crate) fn key_remedy(error: &SecretFileError) -> Option<String> {
 /// Why a file of the configuration cannot be used.
 pub(crate) fn config_error(path: &Path, problems: &ConfigProblems) -> ApiError {
     let next = match problems.forbidden_file() {
-        Some(file) => format!("let the daemon's user read it: `chmod 644 {file}`; the file holds no secrets"),
+        Some(file) => {
+            format!("let the daemon's user read it: `chmod 644 {}`; the file holds no secrets", ShellWord(&file))
+        }
         None => "correct the lines listed and try again; overlayd --check FILE checks without starting".to_owned(),
     };
     ApiError::new(Code::Config, format!("{} cannot be used", path.display()), problems.to_string(), next)

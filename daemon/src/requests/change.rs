@@ -9,6 +9,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{ConfigText, EncapsulationSetting, Response};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
+use overlay_wire::ShellWord;
 use overlay_wire::policy::PolicySet;
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
@@ -89,6 +90,7 @@ impl ConfigRequests {
                 Err(not_found("peer", name, "overlayctl peer list"))
             })
             .await?;
+        notes.extend(self.layer_editor.unsaved_note());
         Ok(done(changed, notes))
     }
 
@@ -108,7 +110,7 @@ impl ConfigRequests {
                 Code::KernelTunnel,
                 format!("{kind} is refused while the kernel tunnel {tunnel} is up"),
                 "it would receive such packets beside overlayd and let them past the filter",
-                format!("ip link set {tunnel} down, restart overlayd, and set it again"),
+                format!("ip link set {} down, restart overlayd, and set it again", ShellWord(&tunnel)),
             ));
         }
         let subject = name.clone().unwrap_or_else(|| "the default".to_owned());
@@ -169,7 +171,10 @@ impl ConfigRequests {
             })
             .await?;
         let notes = requested.map(|endpoint| {
-            format!("{name} is tried at {endpoint}; `overlayctl peer show {name}` shows whether it answers")
+            format!(
+                "{name} is tried at {endpoint}; `overlayctl peer show {}` shows whether it answers",
+                ShellWord(&name)
+            )
         });
         Ok(done(changed, notes.into_iter().collect()))
     }
@@ -205,6 +210,7 @@ impl ConfigRequests {
             notes = vec![note];
         }
         notes.extend(self.await_plumbing().await);
+        notes.extend(self.layer_editor.unsaved_note());
         Ok(done(changed, notes))
     }
 

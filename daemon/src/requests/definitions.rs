@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_config::CliLayer;
 use overlay_control::api::{
-    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionInfo, DefinitionList,
-    DefinitionRequest, Done, LostVersion, Response, VersionSummary,
+    BaseVersion, CNI_OWNER, ChangeReport, ChangeSet, ChangeSource, DOCKER_OWNER, DefinitionChange, DefinitionInfo,
+    DefinitionList, DefinitionRequest, Done, LostVersion, PODMAN_OWNER, PublishedPort, Response, VersionSummary,
 };
 use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{ProposalReview, base_of, refusal};
 use overlay_definitions::trial::{self, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
+use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId, VersionId};
 
@@ -21,6 +23,7 @@ use crate::requests::traffic::assessment::assess_change;
 use crate::requests::writing::{DefinitionArea, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionRequests {
@@ -28,6 +31,8 @@ pub(crate) struct DefinitionRequests {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_requests: Arc<MembershipRequests>,
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
@@ -37,7 +42,7 @@ impl DefinitionRequests {
         let reply = |answer: Done| done(answer.changed, answer.notes);
 
         match request {
-            DefinitionRequest::Read { only } => Ok(Response::Definitions(self.read(only))),
+            DefinitionRequest::Read { only } => Ok(Response::Definitions(self.read(only).await)),
             DefinitionRequest::Check(changes) => {
                 let current = self.writer.current();
                 let ProposalReview { edits, faults, mut notes } =
@@ -75,7 +80,7 @@ impl DefinitionRequests {
         self.writer.end_trials(&self.areas(), verdict, id).await?.report.into_done()
     }
 
-    fn read(&self, only: Option<Vec<DefinitionId>>) -> DefinitionList {
+    async fn read(&self, only: Option<Vec<DefinitionId>>) -> DefinitionList {
         let current = self.writer.current();
         let now_ms = unix_ms();
         let mut texts = BTreeMap::new();
@@ -93,6 +98,7 @@ impl DefinitionRequests {
                 texts.extend(area.export(&current, now_ms));
                 notes.extend(area.export_notes(&current, now_ms));
             }
+            notes.extend(self.note_on_own_settings().await);
             notes.extend(self.reservations(&current));
             on_trial.extend(trial::running(&current, now_ms).into_iter().flat_map(|trial| trial.keys));
             on_trial.sort();
@@ -109,6 +115,23 @@ impl DefinitionRequests {
             DefinitionInfo { key, text, base }
         });
         DefinitionList { definitions: definitions.collect(), notes, on_trial, rights }
+    }
+
+    /// Names what commands have set on this host alone, which is no definition.
+    async fn note_on_own_settings(&self) -> Option<String> {
+        let published = self.plumbing.read(|plumber| plumber.published()).await.unwrap_or_default();
+        let is_forward = |port: &&PublishedPort| {
+            ![CNI_OWNER, DOCKER_OWNER, PODMAN_OWNER].iter().any(|engine| port.owner.starts_with(engine))
+        };
+        let forwards = published.iter().filter(is_forward).map(|port| format!("the forward {port}"));
+
+        let layer = CliLayer::load(&self.settings.config.load().paths.cli_layer()).unwrap_or_default();
+        let peers = layer.peers.iter().map(|peer| format!("the peer {}", peer.name));
+        let routes = layer.announce.iter().map(|prefix| format!("the route {prefix}"));
+        let policy = layer.policy.as_ref().map(|_| "its own policy".to_owned());
+
+        let names = first_names(forwards.chain(peers).chain(routes).chain(policy));
+        (!names.is_empty()).then(|| format!("these settings of this host are left out: {names}"))
     }
 
     /// Returns the reasons why this host's definitions may not be those that the cluster ends up with.

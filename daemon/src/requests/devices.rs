@@ -13,9 +13,12 @@ use overlay_control::api::{
     DeviceStatus, DeviceTunnel, Done, NewDevice, Response,
 };
 use overlay_control::{ApiError, Code};
+use overlay_definitions::bans::ban_keys_of;
 use overlay_definitions::trial::possible_texts;
 use overlay_director::devices::{DeviceState, KnownDevice, check_name};
 use overlay_director::{HostKind, StoredText as _};
+use overlay_routing::definitions::DefinitionEdit;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::device::DeviceSpec;
 
@@ -66,7 +69,10 @@ impl DeviceRequests {
         let transaction = self.writer.begin().await?;
         if transaction.current.text(&key, unix_ms()).is_some() {
             let why = "a new key would lock the present device out";
-            let next = format!("change it with `overlayctl device set`, or run `overlayctl device rm {name}` first");
+            let next = format!(
+                "change it with `overlayctl device set`, or run `overlayctl device rm {}` first",
+                ShellWord(&name)
+            );
             return Err(ApiError::new(Code::Conflict, format!("{key} exists already"), why, next));
         }
 
@@ -80,7 +86,7 @@ impl DeviceRequests {
             networks,
             expires_unix: end_of(expiry),
         };
-        let answer = self.commit(transaction, &key, Some(&device)).await?;
+        let answer = self.commit(transaction, &key, Some(&device), Vec::new()).await?;
         drop(changing);
 
         let notes = self.finish(key, answer, "added").await?;
@@ -104,7 +110,7 @@ impl DeviceRequests {
             device.expires_unix = end_of(expiry);
         }
 
-        let answer = self.commit(transaction, &key, Some(&device)).await?;
+        let answer = self.commit(transaction, &key, Some(&device), Vec::new()).await?;
         Ok(done(answer.changed, self.finish(key, answer, "changed").await?))
     }
 
@@ -119,7 +125,9 @@ impl DeviceRequests {
             return Err(unknown(name));
         }
 
-        let answer = self.commit(transaction, &key, None).await?;
+        // Only a `device add` that takes itself back names the key. Its user may try again with the same one.
+        let bans = if public_key.is_some() { Vec::new() } else { ban_keys_of(&transaction.current, &key, unix_ms()) };
+        let answer = self.commit(transaction, &key, None, bans).await?;
         Ok(done(answer.changed, self.finish(key, answer, "removed").await?))
     }
 
@@ -129,12 +137,14 @@ impl DeviceRequests {
         transaction: WriteTransaction,
         key: &DefinitionId,
         device: Option<&DeviceSpec>,
+        bans: Vec<DefinitionEdit>,
     ) -> Result<Done, ApiError> {
         let text = device.map(|device| self.device_area.text_of(device));
         let changes = vec![DefinitionChange { key: key.clone(), base: BaseVersion::Any, text }];
         let request = ChangeSet { changes, ..ChangeSet::default() };
 
-        let review = DefinitionWriter::review(&[&*self.device_area], &transaction.current, request).await?;
+        let mut review = DefinitionWriter::review(&[&*self.device_area], &transaction.current, request).await?;
+        review.edits.extend(bans);
         self.writer.commit(transaction, &[], review).await?.into_done()
     }
 
@@ -164,7 +174,8 @@ impl DeviceRequests {
         }
         if !self.writer.has_right() {
             let why = "a device is added on the host that it connects to, and this host lacks the `policy` permission";
-            let promote = format!("overlayctl node promote {} --policy-only", self.settings.config.load().node.name);
+            let promote =
+                format!("overlayctl node promote {} --policy-only", ShellWord(&self.settings.config.load().node.name));
             let next = format!("add it on an issuer, through which it reaches this host too; or run `{promote}` there");
             return Err(ApiError::new(Code::Permission, UNCHANGED, why, next));
         }
@@ -203,7 +214,7 @@ impl DeviceRequests {
         let contact = self.contacts.last(known);
         let state = match known.state {
             DeviceState::Expired => DeviceStatus::Expired,
-            DeviceState::HostGone | DeviceState::Unreserved => DeviceStatus::Unusable,
+            DeviceState::Banned | DeviceState::HostGone | DeviceState::Unreserved => DeviceStatus::Unusable,
             DeviceState::Active if !known.is_here => DeviceStatus::Remote,
             DeviceState::Active if self.contacts.is_connected(known) => DeviceStatus::Connected,
             DeviceState::Active => DeviceStatus::Idle,

@@ -105,7 +105,10 @@ impl MembershipRequests {
                 self.announce_recovery_key(&statement, replacement.as_deref()).await
             }
             MembershipRequest::CaRecover(request) => self.recover(request).await,
-            MembershipRequest::CaRotate { finish: false, .. } => self.ask_issuer(IssuerRequest::Rotate).await,
+            MembershipRequest::CaRotate { finish: false, .. } => {
+                self.check_members_would_follow().await?;
+                self.ask_issuer(IssuerRequest::Rotate).await
+            }
             MembershipRequest::CaRotate { finish: true, force } => {
                 let unrenewed = if force { UnrenewedPolicy::CutOff } else { UnrenewedPolicy::Refuse };
                 self.ask_issuer(IssuerRequest::FinishRotation(unrenewed)).await

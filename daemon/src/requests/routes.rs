@@ -180,7 +180,9 @@ impl RouteRequests {
                 Err(crate::requests::not_found("announced route", &prefix.to_string(), "overlayctl route list"))
             })
             .await?;
-        Ok(done(changed, vec![format!("{prefix} is withdrawn")]))
+        let mut notes = vec![format!("{prefix} is withdrawn")];
+        notes.extend(self.layer_editor.unsaved_note());
+        Ok(done(changed, notes))
     }
 }
 

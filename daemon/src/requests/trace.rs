@@ -37,6 +37,7 @@ use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::PrefixOwner;
+use overlay_wire::ShellWord;
 use overlay_wire::packet::Headers;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
@@ -562,7 +563,8 @@ impl PacketTracer {
             return step("encapsulation", TraceOutcome::Pass, carried);
         }
         let mut down = step("encapsulation", TraceOutcome::PathDown, format!("{carried}, which does not answer"));
-        down.permit = Some(format!("`overlayctl doctor --peer {name}` finds out why and says what to do"));
+        down.permit =
+            Some(format!("`overlayctl doctor --peer {}` finds out why and says what to do", ShellWord(&name)));
         down
     }
 

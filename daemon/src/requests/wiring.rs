@@ -170,7 +170,8 @@ impl RequestDispatcher {
             handler! { ExposureReader: definitions, edge, host_reader, name_state, policy_state, sites };
         let member_queries = handler! { MemberQueries:
             coordinator, director, flow_watch, gossip_view, member_state, recorder, exposure_reader, service_state;
-            pacer: Default::default(), outputs: Default::default(), counters: Default::default()
+            pacer: Default::default(), outputs: Default::default(), counters: Default::default(),
+            reports_being_read: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
         let defined_networks = handler! { DefinedNetworks:
@@ -278,7 +279,9 @@ impl RequestDispatcher {
             container_lister: handler! { ContainerLister:
                 gossip_view, name_state, packet_path, plumbing, service_state, settings, sites
             },
-            definition_requests: handler! { DefinitionRequests: areas, director, gossip_view, member_requests, writer },
+            definition_requests: handler! {
+                DefinitionRequests: areas, director, gossip_view, member_requests, plumbing, settings, writer
+            },
             device_requests,
             edge_requests,
             endpoint_requests,

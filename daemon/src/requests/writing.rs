@@ -2,6 +2,7 @@
 
 mod area;
 mod clock_skew;
+mod delivery;
 mod writer;
 
 pub(crate) use self::area::{AreaFuture, DefinitionArea};

@@ -29,6 +29,7 @@ use overlay_plumbing::{PlumbingHandle, PlumbingStartMode};
 use overlay_routing::gossip::{DEFINING_RIGHT, Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::VersionAuthor;
 use overlay_wire::{Encapsulation, HostId, Mtu};
 use rand_core::{Rng, UnwrapErr};
@@ -468,7 +469,10 @@ fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) ->
             Code::KernelTunnel,
             format!("the kernel tunnel {} is up", names.join(", ")),
             "it would receive IPIP or GRE packets beside overlayd and let them past the filter",
-            format!("ip link set {} down, or use encapsulation = \"wireguard\"", names.first().unwrap_or(&"tunl0")),
+            format!(
+                "ip link set {} down, or use encapsulation = \"wireguard\"",
+                ShellWord(names.first().unwrap_or(&"tunl0"))
+            ),
         ));
     }
     Ok(())
@@ -502,6 +506,7 @@ fn issuer(
         work,
         was_restored: false,
         needs_sync: false,
+        is_unsaved: false,
         lent_state: Default::default(),
         transfers: Default::default(),
         ephemeral: EphemeralWatch::load(parts.member_state.store.directory()),

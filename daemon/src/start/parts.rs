@@ -104,6 +104,7 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
             file_text: Mutex::new(process.text.clone()),
             layer: process.layer(),
             layer_lock: Default::default(),
+            unsaved_layer: Default::default(),
             reloads: Default::default(),
         }),
         host_info: Arc::new(StaticHostInfo {

@@ -20,6 +20,7 @@ use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{Token, ca_id};
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use overlay_wire::membership::MemberLabels;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
@@ -343,7 +344,7 @@ impl StandbyHandler {
                 "give that network of this host other addresses, or take it down where nothing needs it, and join again with the \
                  same token; or add --force, where nobody there needs to reach this host; the issuer keeps this host's subnet: if it \
                  is not to join, `overlayctl node rm {}` there frees it in 31 days",
-                config.node.name
+                ShellWord(&config.node.name)
             );
             check_host_network_overlap(&config, &next).await?;
         }

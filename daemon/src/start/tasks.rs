@@ -175,6 +175,7 @@ impl RunningMember {
         };
         let grants = GrantReconciler { member_requests: backend.member_requests.clone(), problem_table: table.clone() };
         let saver = DefinitionSaver {
+            coordinator: parts.coordinator.clone(),
             definitions: parts.definitions.clone(),
             director: parts.director.clone(),
             problem_table: table.clone(),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 
 use arc_swap::ArcSwap;
-use overlay_config::{Config, MembershipLayer};
+use overlay_config::{CliLayer, Config, MembershipLayer};
 use overlay_control::{ApiError, Code};
 use overlay_wire::policy::{FilterRule, Selector};
 use parking_lot::Mutex;
@@ -122,6 +122,8 @@ pub(crate) struct DaemonSettings {
     pub(crate) layer: Option<MembershipLayer>,
     /// Serialises writes to the CLI layer's file.
     pub(crate) layer_lock: tokio::sync::Mutex<()>,
+    /// The active CLI layer, while a failing disk has an older one.
+    pub(crate) unsaved_layer: Mutex<Option<CliLayer>>,
     pub(crate) reloads: ReloadCounters,
 }
 

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_config::durable::{self, FileReplacement};
 use overlay_control::{ApiError, Code};
+use overlay_wire::ShellWord;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use zeroize::Zeroizing;
@@ -89,13 +90,16 @@ impl StateFileError {
                 Code::StateForeign,
                 "the state is not the daemon's own",
                 why,
-                format!("chown it to the daemon's user: `chown -R overlay {}` under the shipped unit", path.display()),
+                format!(
+                    "chown it to the daemon's user: `chown -R overlay {}` under the shipped unit",
+                    ShellWord(path.display())
+                ),
             ),
             Self::Writable { path, .. } => ApiError::new(
                 Code::StateForeign,
                 "the state is not the daemon's own",
                 why,
-                format!("look at what is in there, then `chmod go-w {}`", path.display()),
+                format!("look at what is in there, then `chmod go-w {}`", ShellWord(path.display())),
             ),
             Self::NotRegular(path) => ApiError::new(
                 Code::StateForeign,

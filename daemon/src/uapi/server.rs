@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_wire::ShellWord;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
@@ -112,7 +113,9 @@ pub(super) fn exposure(directory: &Path, readers: Option<u32>) -> Option<Problem
         what: format!("others may read the keys that `wg` sets: {directory} is open to them"),
         why: format!("{who} may write there, and so listen in the place of a WireGuard program"),
         next: format!(
-            "`chown overlay:root {directory} && chmod 775 {directory}` as root, and install the unit overlayd.service of this release"
+            "`chown overlay:root {} && chmod 775 {}` as root, and install the unit overlayd.service of this release",
+            ShellWord(&directory),
+            ShellWord(&directory)
         ),
     })
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_control::Timestamp;
 use overlay_control::api::{GatewayReport, Problem, ProxySetReport};
 use overlay_routes::kubernetes::ObjectKey;
+use overlay_wire::ShellWord;
 
 use super::outcome::{ObjectVerdict, ProxyGroup};
 use super::state::ControllerState;
@@ -70,7 +71,7 @@ fn warn_of_ingresses(report: &mut GatewayReport, state: &ControllerState) {
             && verdict.is_refused()
         {
             let reasons: Vec<_> = verdict.refusals.iter().map(ToString::to_string).collect();
-            let next = format!("kubectl -n {} edit ingress {}", id.key.namespace, id.key.name);
+            let next = format!("kubectl -n {} edit ingress {}", ShellWord(&id.key.namespace), ShellWord(&id.key.name));
             report.warn(problem("INGRESS_REFUSED", format!("{id} is refused"), &reasons.join("; "), &next));
         }
     }
@@ -91,7 +92,8 @@ fn warn_of_certificates(report: &mut GatewayReport, state: &ControllerState, now
         let end = Timestamp::from_unix_ms(u64::try_from(validity.not_after).unwrap_or(0) * 1000);
         let what = format!("the certificate in the Secret {namespace}/{name} {verb}");
         let why = format!("it is valid until {}, and has not been renewed", end.to_short_string());
-        let next = format!("renew it; with cert-manager, see `kubectl -n {namespace} describe certificates`");
+        let next =
+            format!("renew it; with cert-manager, see `kubectl -n {} describe certificates`", ShellWord(&namespace));
         report.warn(problem(code, what, &why, &next));
     }
 }

@@ -22,7 +22,7 @@ pub mod exit {
     pub const TIMED_OUT: u8 = 7;
     /// This host is not a member of a cluster.
     pub const NOT_MEMBER: u8 = 8;
-    /// `status --check`: something is not as it should be, packets flow. `policy try`, `policy shadow`, `kubernetes policy try` and `container list`: the result is incomplete.
+    /// `status --check`: something is not as it should be, packets flow. `policy try`, `policy shadow`, `kubernetes policy try` and `container list`: the result is incomplete. A change: it is stored, but not active on every reachable host.
     pub const DEGRADED: u8 = 10;
     /// `status --check`: packets do not flow.
     pub const UNHEALTHY: u8 = 11;
@@ -176,7 +176,7 @@ codes! {
         "Remove it, or use WireGuard.";
     Plumbing "PLUMBING" FAILED "A route, rule, link or firewall entry could not be installed."
         "Run `overlayctl doctor`.";
-    Clock "CLOCK" FAILED "The clock is too far off to start without state, or to change a service."
+    Clock "CLOCK" FAILED "A clock is too far off to start without state, to change a service or a site, or to begin a trial."
         "Run `timedatectl set-ntp true`.";
 }
 

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, NamedKeys, PruneRequest};
 use overlay_control::{ApiError, Code};
-use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
+use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError, TrialVerdict};
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, EntryTrial};
 
 use crate::imported;
@@ -167,6 +167,17 @@ pub fn check_pruning<'a>(
         Some(unseen) => Err(EditError::Stale(unseen.clone())),
         None => Ok(()),
     }
+}
+
+/// Whether edits only remove, ban or roll back something, or change the policy or grants. That may be needed to stop an attack, so it
+/// does not wait for a failing disk.
+#[must_use]
+pub fn are_urgent(edits: &[DefinitionEdit]) -> bool {
+    edits.iter().all(|edit| {
+        matches!(edit.key().kind, DefinitionKind::POLICY | DefinitionKind::GRANT | DefinitionKind::DEVICE_BAN)
+            || matches!(edit, DefinitionEdit::EndTrial { verdict: TrialVerdict::Rollback, .. })
+            || edit.content().is_some_and(|content| content.text.is_none())
+    })
 }
 
 /// Explains why the store has refused edits.

@@ -11,6 +11,7 @@ use overlay_control::{ApiError, Code, ProblemCode, Timestamp, first_names};
 pub use overlay_routing::definitions::TrialVerdict;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, has_trial};
 use overlay_routing::policy::stored as policy;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind, TrialId};
 
 pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
@@ -119,11 +120,20 @@ pub fn possible_texts<'a>(
     possible.flat_map(move |entry| [entry.text_at(now_ms), entry.text_at(u64::MAX)]).flatten()
 }
 
+/// Returns the definitions that only a running trial keeps away. Pruning has to remove them again, or they would return when it lapses.
+pub fn removed_on_trial<'a>(
+    store: &'a Definitions,
+    is_removal: impl Fn(&DefinitionEntry) -> bool + 'a,
+    now_ms: u64,
+) -> impl Iterator<Item = &'a DefinitionId> {
+    store.all().filter(move |entry| entry.is_running(now_ms) && is_removal(entry)).map(|entry| entry.key())
+}
+
 /// Returns the note that tells the author of a trial how to keep it.
 #[must_use]
 pub fn reminder(id: TrialId, end_ms: u64) -> String {
     let until = Timestamp::from_unix_ms(end_ms).to_short_string();
-    format!("this is rolled back at {until} unless you run `overlayctl changes confirm {id}`")
+    format!("this is rolled back at {until} unless you run `overlayctl changes confirm {}`", ShellWord(&id))
 }
 
 /// Returns the note for edits that begin a trial on top of others.

@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use overlay_dataplane::policy::{DeviceAccess, DeviceAccessTable, HostResolver};
 use overlay_plumbing::ipam::RESERVED;
+use overlay_routing::definitions::Definitions;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
+use overlay_wire::definition::DefinitionKind;
 use overlay_wire::device::DeviceSpec;
 
 pub use self::plain::DeviceHosts;
@@ -24,6 +26,7 @@ pub use self::review::{DeviceReviewContext, check_name, review};
 use crate::DirectorStep;
 pub use crate::known_devices::{DeviceState, KnownDevice, KnownDevices};
 use crate::step_context::StepContext;
+use overlay_definitions::bans::is_banned;
 use overlay_definitions::stored::ParsedDefinitions;
 
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
@@ -93,16 +96,20 @@ fn index(prefixes: impl IntoIterator<Item = Prefix>) -> Fib<()> {
 #[derive(Debug, Default)]
 pub(crate) struct DeviceFeed {
     definitions: ParsedDefinitions<DeviceSpec>,
+    /// The bans at the last refresh.
+    bans: Definitions,
 }
 
 impl DeviceFeed {
     pub(crate) fn is_outdated(&self, context: &StepContext<'_>) -> bool {
-        self.definitions.is_outdated(context.gossip.definitions())
+        let store = context.gossip.definitions();
+        self.definitions.is_outdated(store) || !self.bans.has_same(store, DefinitionKind::DEVICE_BAN)
     }
 
     /// Returns the devices as they are now, and has the routes built again when one expires.
     pub(crate) fn refresh(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> KnownDevices {
         self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
+        self.bans = context.gossip.definitions().only(DefinitionKind::DEVICE_BAN);
         let rib = context.gossip.rib();
         // A device that may have expired stays out.
         let unix_now = context.unix_ms / 1000;
@@ -123,7 +130,9 @@ impl DeviceFeed {
             };
 
             let is_reserved = |address| !is_here || context.inputs.openings.devices.get(address) == Some(&key.name);
-            let state = if !device.addresses.iter().all(|address| may_assign(&rib, owner, *address)) {
+            let state = if is_banned(&self.bans, &device.public_key) {
+                DeviceState::Banned
+            } else if !device.addresses.iter().all(|address| may_assign(&rib, owner, *address)) {
                 DeviceState::HostGone
             } else if !device.addresses.iter().all(|address| taken_addresses.insert(*address) && is_reserved(address)) {
                 DeviceState::Unreserved

@@ -37,6 +37,8 @@ pub enum DeviceState {
     Active,
     /// Its time is over. It keeps its addresses.
     Expired,
+    /// Its key is banned. A host that had not heard of the ban has defined it again.
+    Banned,
     /// Its host is not a member, or does not own its addresses.
     HostGone,
     /// This host has not reserved its addresses, or another device has one of them or its key.

@@ -7,6 +7,7 @@ pub mod key_pair;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use der::{AnyRef, Decode as _, Encode as _, Tag, TagNumber, Tagged as _};
+use overlay_wire::ShellWord;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::file;
@@ -49,8 +50,8 @@ impl ForeignFormat {
     /// The shell command that converts such a file to PEM, if there is one.
     #[must_use]
     pub fn conversion(self, path: &str, required: RequiredContents) -> Option<String> {
-        let input = shell_word(path);
-        let output = shell_word(&format!("{path}.pem"));
+        let input = ShellWord(path).to_string();
+        let output = ShellWord(format!("{path}.pem")).to_string();
         let unpack = |archive: &str, keys: &str| format!("openssl pkcs12 -legacy {keys} -in {archive} -out {output}");
 
         Some(match (self, required) {
@@ -64,7 +65,7 @@ impl ForeignFormat {
                 format!("keytool -list -rfc -keystore {input} > {output}")
             }
             (Self::KeyStore, RequiredContents::WithKeys) => {
-                let archive = shell_word(&format!("{path}.p12"));
+                let archive = ShellWord(format!("{path}.p12")).to_string();
                 let export = format!("keytool -importkeystore -srckeystore {input} -destkeystore {archive}");
                 format!("{export} && {} && rm {archive}", unpack(&archive, "-nodes"))
             }
@@ -174,8 +175,4 @@ fn foreign_text(text: &str) -> Option<ForeignFormat> {
 fn tidy(text: &str) -> String {
     let text = text.replace('\u{feff}', "").replace("\r\n", "\n").replace("----------BEGIN", "-----\n-----BEGIN");
     text.split(['\n', '\r']).map(str::trim).collect::<Vec<_>>().join("\n")
-}
-
-fn shell_word(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use overlay_control::api::{ApiError, PortProtocol, Problem};
 use overlay_control::codes::Code;
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::identities::LabelError;
 
 use crate::ipam_owner::{AddressCounts, ExhaustionCause};
@@ -273,7 +274,7 @@ impl PlumbingError {
                     .into()
             }
             Self::OutsidePool { .. } => "use another network here, or recreate it with a wider --pool".into(),
-            Self::NetworkUnknown(name) => format!("create it first: `overlayctl network add {name}`"),
+            Self::NetworkUnknown(name) => format!("create it first: `overlayctl network add {}`", ShellWord(&name)),
             Self::NetworkUsed { .. } => "remove them first: `overlayctl endpoint rm NAME`".into(),
             Self::TooManyNetworks(_) => "remove networks that are not used: `overlayctl network list`".into(),
             Self::AddressElsewhere { .. } => "leave the address out to get a free one".into(),
@@ -288,7 +289,7 @@ impl PlumbingError {
             Self::TooManyPorts(_) => "unpublish ports: `overlayctl nat rm PORT`".into(),
             Self::NoSelector => "name a port or an owner; `overlayctl nat list` shows them".into(),
             Self::AddressRefused { .. } => "leave the address out to get a free one".into(),
-            Self::EndpointExists(name) => format!("remove it first: `overlayctl endpoint rm {name}`"),
+            Self::EndpointExists(name) => format!("remove it first: `overlayctl endpoint rm {}`", ShellWord(&name)),
             Self::LeaseCommitted(_) => "remove the endpoint: `overlayctl endpoint rm NAME`".into(),
             Self::LeaseUnknown(_) => "start again with `overlayctl endpoint add`".into(),
             Self::EndpointUnknown(_) => "see `overlayctl endpoint list`".into(),

@@ -57,6 +57,8 @@ pub(crate) struct PortStore {
     ports: Vec<PortPublication>,
     /// The positions in `ports` of each port number.
     by_number: BTreeMap<u16, Vec<usize>>,
+    /// Whether the file still has ports that were removed.
+    pub is_unsaved: bool,
     /// Those that ended with their link; not kept on disk.
     pub recent: RecentPorts,
 }
@@ -73,7 +75,7 @@ impl PortStore {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
-        Ok(Self { path, by_number: index(&ports), ports, recent: RecentPorts::default() })
+        Ok(Self { path, by_number: index(&ports), ports, is_unsaved: false, recent: RecentPorts::default() })
     }
 
     /// Every published port, in the order they were added.
@@ -169,12 +171,16 @@ impl PortStore {
         self.replace(other.ports)
     }
 
-    /// Removes the ports that a selector matches, and saves the rest. Returns the removed ones.
+    /// Removes the ports that a selector matches, and returns them.
     ///
-    /// # Errors
-    /// When the file cannot be written; then nothing has changed.
-    pub(crate) fn remove(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
-        self.retain(|one| !selector.matches(&one.port))
+    /// That may be needed to stop an attack, so a failing disk does not prevent it. The next [`Self::retain`] saves it again.
+    pub(crate) fn remove(&mut self, selector: &PortSelector) -> Vec<PublishedPort> {
+        let gone: Vec<_> = self.ports.extract_if(.., |one| selector.matches(&one.port)).map(|one| one.port).collect();
+        if !gone.is_empty() {
+            self.by_number = index(&self.ports);
+            self.is_unsaved = self.replace(self.ports.clone()).is_err();
+        }
+        gone
     }
 
     /// Keeps and saves the ports for which `keep` is true. Returns the others.
@@ -185,7 +191,7 @@ impl PortStore {
         &mut self,
         keep: impl Fn(&PortPublication) -> bool,
     ) -> Result<Vec<PublishedPort>, PlumbingError> {
-        if self.ports.iter().all(&keep) {
+        if !self.is_unsaved && self.ports.iter().all(&keep) {
             return Ok(Vec::new());
         }
         let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
@@ -199,6 +205,7 @@ impl PortStore {
         write_durably(&self.path, &bytes)?;
         self.by_number = index(&file.ports);
         self.ports = file.ports;
+        self.is_unsaved = false;
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use overlay_control::api::{AddressInventory, DnsStatus, EndpointInfo, EngineReport, Problem};
 use overlay_control::{ControlError, ProblemCode, first_names};
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
 
@@ -166,7 +167,7 @@ impl DockerDriver {
             affected.filter_map(|(_, endpoint)| endpoint.names.first()).map(String::as_str).collect();
         Some(Problem {
             code: ProblemCode::DockerDetached.into(),
-            next: format!("run `docker restart {}`", names.first()?),
+            next: format!("run `docker restart {}`", ShellWord(names.first()?)),
             what: format!("these containers have lost their routes to the overlay: {}", first_names(names)),
             why: "they were removed inside the container".to_owned(),
         })
@@ -193,7 +194,7 @@ impl DockerDriver {
                 first_names(lost.iter().map(|(_, name)| name.as_str()))
             ),
             why: "it was removed while they ran, as happens when the host leaves its cluster".to_owned(),
-            next: format!("run `docker restart {}`", lost.first()?.1),
+            next: format!("run `docker restart {}`", ShellWord(&lost.first()?.1)),
         })
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use overlay_control::{ApiError, Code};
+use overlay_wire::ShellWord;
 
 use super::membership::NetworkMemberships;
 use super::{DRIVER, settings};
@@ -116,7 +117,10 @@ impl PodmanInstall {
             NetworkMemberships::default().of_podman().into_iter().map(|one| one.name).collect();
         names.sort_unstable();
         let describe = |name| {
-            format!("no container can start in podman's network {name} now; to remove it: podman network rm {name}")
+            format!(
+                "no container can start in podman's network {name} now; to remove it: podman network rm {}",
+                ShellWord(&name)
+            )
         };
         names.into_iter().map(describe).collect()
     }

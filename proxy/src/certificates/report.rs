@@ -8,6 +8,7 @@ use std::path::Path;
 use overlay_control::api::{CertificateState, Problem};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_routes::site::CertificateSource;
+use overlay_wire::ShellWord;
 
 pub(super) use self::orders::OrderReport;
 use super::requirements::{MAX_ORDERED, SiteFault};
@@ -59,12 +60,15 @@ impl CertificateReport {
             SiteFault::OutsideInnerDomain => self.add_problem(
                 &missing,
                 &format!("the inner authority signs only names below {}", tables.domain),
-                &format!("add its domain with `overlayctl proxy set {} --set local_domains=DOMAIN`", tables.name),
+                &format!(
+                    "add its domain with `overlayctl proxy set {} --set local_domains=DOMAIN`",
+                    ShellWord(&tables.name)
+                ),
             ),
             SiteFault::NoAcmeAuthority => self.add_problem(
                 &missing,
                 "its proxy has no ACME authority",
-                &format!("`overlayctl proxy set {} --acme`", tables.name),
+                &format!("`overlayctl proxy set {} --acme`", ShellWord(&tables.name)),
             ),
             SiteFault::TooManyOrders => self.add_problem(
                 &missing,
@@ -90,13 +94,13 @@ impl CertificateReport {
                 &format!(
                     "run `overlayctl proxy set {} --acme-dns`, or put the wildcard's certificate into {directory}; \
                      {PUBLISH_ADVICE}",
-                    tables.name
+                    ShellWord(&tables.name)
                 ),
             ),
             SiteFault::WildcardNeedsDns => self.add_unordered(
                 name,
                 "a wildcard needs the DNS challenge",
-                &format!("`overlayctl proxy set {} --acme-dns`", tables.name),
+                &format!("`overlayctl proxy set {} --acme-dns`", ShellWord(&tables.name)),
             ),
             SiteFault::WildcardTooWide => self.add_unordered(
                 name,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::ProxyDefinition;
+use overlay_wire::ShellWord;
 use parking_lot::Mutex;
 
 use crate::clock::now_ms;
@@ -133,7 +134,7 @@ impl OverloadLimit {
 impl DeploymentKind<'_> {
     fn how_to_set(self, key: &str) -> String {
         match self {
-            Self::Sites { proxy } => format!("`overlayctl proxy set {proxy} --set {key}=N`"),
+            Self::Sites { proxy } => format!("`overlayctl proxy set {} --set {key}=N`", ShellWord(&proxy)),
             Self::Gateway => format!("raise `gateway.proxy.{key}` in the chart's values"),
             Self::Mesh => format!("`overlayctl mesh set --set {key}=N`"),
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::rule::FaultInjection;
+use overlay_wire::ShellWord;
 
 use crate::status::{MAX_SHOWN, problem};
 use crate::tables::{ActiveTables, CompiledSite};
@@ -47,8 +48,8 @@ fn fallback(compiled: &CompiledSite, owner: FaultOwner) -> Option<Problem> {
         FaultOwner::Service => ProblemCode::MeshFaultInjected,
     };
     let remedy = match owner {
-        FaultOwner::Site if is_default => format!("`overlayctl site set '{name}' --unset fault`"),
-        FaultOwner::Service if is_default => format!("`overlayctl service set {name} --unset fault`"),
+        FaultOwner::Site if is_default => format!("`overlayctl site set {} --unset fault`", ShellWord(&name)),
+        FaultOwner::Service if is_default => format!("`overlayctl service set {} --unset fault`", ShellWord(&name)),
         FaultOwner::Site | FaultOwner::Service => {
             "remove `fault` from the rule, or in Kubernetes from its RoutePolicy".to_owned()
         }

@@ -19,6 +19,7 @@ use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use overlay_control::ProblemCode;
 use overlay_control::api::{MESH_NAME, PROXY_NAME, call};
+use overlay_wire::ShellWord;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -314,7 +315,7 @@ impl RunningProcess<'_> {
         let started = successor::start(&self.program, &self.sockets).await;
         let unit = if self.options.role() == ProcessRole::Sites { PROXY_NAME } else { MESH_NAME };
         let what = "the proxy was not upgraded, and the old one keeps running";
-        let next = format!("read `journalctl -u {unit}`, then `systemctl reload {unit}`");
+        let next = format!("read `journalctl -u {}`, then `systemctl reload {unit}`", ShellWord(&unit));
         self.shared.status.set_problems(
             "upgrade",
             started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),

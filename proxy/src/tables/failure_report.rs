@@ -9,6 +9,7 @@ use std::sync::Arc;
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, UpstreamFailure};
 use overlay_routes::{Reason, Rule};
+use overlay_wire::ShellWord;
 
 use super::ActiveTables;
 use super::mesh::CompiledMesh;
@@ -259,7 +260,7 @@ fn url_advice(
                 .to_owned()
         }
         Reason::BackendTls if is_whole_site => {
-            let set = format!("overlayctl site set '{}' --set", site.name);
+            let set = format!("overlayctl site set {} --set", ShellWord(&site.name));
             format!(
                 "if the certificate is at fault, trust it with `{set} tls.ca=@FILE`, or any with `{set} tls.verify=false`"
             )
@@ -283,7 +284,7 @@ fn next_step(role: ReportRole, failing: &FailingInstances) -> String {
     let advice = match (failing.reason, role) {
         (Reason::ConnectFailed | Reason::ConnectTimeout, _) => {
             let proxy = if role == ReportRole::Gateway { "NAMESPACE/PROXY-POD" } else { PROXY_NAME };
-            let trace = format!("overlayctl trace {proxy} {} --port {}", address.ip(), address.port());
+            let trace = format!("overlayctl trace {} {} --port {}", ShellWord(&proxy), address.ip(), address.port());
             return format!("check that the instance listens there; `{trace}` says whether a rule refuses it");
         }
         (Reason::AuthUnavailable, _) => "read the log of the login's service; the site stays closed until that works",

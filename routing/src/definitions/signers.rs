@@ -35,7 +35,11 @@ impl DefinitionSigners {
     pub(crate) fn may_sign(&self, host: HostId, kind: DefinitionKind) -> bool {
         let needs_certificate = matches!(
             kind,
-            DefinitionKind::POLICY | DefinitionKind::SHADOW_POLICY | DefinitionKind::GRANT | DefinitionKind::DEVICE
+            DefinitionKind::POLICY
+                | DefinitionKind::SHADOW_POLICY
+                | DefinitionKind::GRANT
+                | DefinitionKind::DEVICE
+                | DefinitionKind::DEVICE_BAN
         );
         self.0.get(&host).is_some_and(|signer| signer.scope == SignerScope::Certified || !needs_certificate)
     }

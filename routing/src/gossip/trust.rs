@@ -95,6 +95,11 @@ impl TrustState {
         self.decisions.lineage.trusted()
     }
 
+    /// The keys that can no longer be rotated here.
+    pub(super) fn exhausted_keys(&self) -> Vec<CaId> {
+        self.decisions.lineage.exhausted_keys()
+    }
+
     /// The successors that compete to replace a key.
     pub(super) fn competing_keys(&self) -> Vec<CaId> {
         self.decisions.lineage.competing_keys()

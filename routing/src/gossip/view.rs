@@ -113,6 +113,8 @@ pub enum CertificateStatus {
 pub struct AuthorityView {
     /// The successors that compete to replace a key. All are trusted until one of them retires it.
     pub competing_keys: Vec<CaId>,
+    /// The trusted keys whose rotation this host would not follow, because they have named too many successors.
+    pub exhausted_keys: Vec<CaId>,
     /// The pinned recovery key.
     pub recovery_key: Option<CaId>,
     /// That key's newest statement.

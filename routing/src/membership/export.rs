@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::issuer::{Issuer, IssuerError, PendingChange, SLOTS};
 use super::slice::{AddressFamily, PoolSlice};
-use super::state::{LedgerState, LedgerStateError};
+use super::state::{BackupReserve, LedgerState, LedgerStateError};
 
 /// The cost of deriving an export's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,13 +61,15 @@ const MAX_MEMORY_KIB: u32 = 1 << 20;
 const MAX_PASSES: u32 = 64;
 
 impl Issuer {
-    /// Puts the authority's key, a new slot and half of the remaining slice into a file sealed with a passphrase.
+    /// Puts the authority's key and this issuer's reserve into a file sealed with a passphrase.
+    ///
+    /// The first export makes the reserve from a new slot and half of the slice. So does the first one after an import has used it.
     ///
     /// `random` must come from the operating system's generator. Use the file only after the pending change is saved
     /// and committed, because the blocks it hands over must be removed from this slice first.
     ///
     /// # Errors
-    /// When there is nothing left to split, or the passphrase or cost is not usable.
+    /// When the passphrase or cost is not usable.
     pub fn export(
         &self,
         passphrase: &[u8],
@@ -75,13 +77,15 @@ impl Issuer {
         random: &[u8; 40],
     ) -> Result<PendingChange<Vec<u8>>, ExportError> {
         let mut next = self.next(0);
-        let exported = split_off(&mut next)?;
+        let reserve = next.reserve.take().unwrap_or_else(|| halve(&mut next));
+        let exported = new_issuer(&next, reserve.clone());
+        next.reserve = Some(reserve);
         next.exports = next.exports.saturating_add(1);
         let file = seal_file(MAGIC, &exported.encode(), passphrase, cost, random)?;
         Ok(PendingChange::new(next, file))
     }
 
-    /// Splits off an issuer for a running member, as [`Self::export`] does. The result is for [`Self::restore`], and is not encrypted.
+    /// Splits off an issuer for a running member, with a new slot and half of the slice. The result is for [`Self::restore`], and is not encrypted.
     ///
     /// It lacks the revoked hosts, which a member knows already.
     ///
@@ -89,7 +93,11 @@ impl Issuer {
     /// When there is nothing left to split.
     pub fn split(&self) -> Result<PendingChange<Zeroizing<Vec<u8>>>, IssuerError> {
         let mut next = self.next(0);
-        let state = LedgerState { revoked: Vec::new(), ..split_off(&mut next)? };
+        let half = halve(&mut next);
+        if half.slots.0 == next.slots.0 || half.slice.is_empty() {
+            return Err(IssuerError::NothingToSplit);
+        }
+        let state = LedgerState { revoked: Vec::new(), ..new_issuer(&next, half) };
         Ok(PendingChange::new(next, state.encode()))
     }
 
@@ -101,7 +109,9 @@ impl Issuer {
             next.slice.release(*block);
         }
 
-        for subnet in next.given.values().flatten().chain(next.freeing.iter().map(|(_, subnet)| subnet)) {
+        let reserved: Vec<Prefix> = next.reserve.iter().flat_map(|reserve| reserve.slice.free()).collect();
+        let held_back = next.freeing.iter().map(|(_, subnet)| subnet);
+        for subnet in next.given.values().flatten().chain(held_back).chain(&reserved) {
             next.slice.exclude(subnet);
         }
         PendingChange::new(next, ())
@@ -151,22 +161,26 @@ impl Issuer {
     }
 }
 
-/// Moves half of the slots and of the slice into the state of a new issuer.
-fn split_off(next: &mut LedgerState) -> Result<LedgerState, IssuerError> {
+/// Takes half of the slots and of the slice out of a state.
+///
+/// An issuer with a single slot shares that. A backup of it can then be imported only once the issuer is gone.
+fn halve(next: &mut LedgerState) -> BackupReserve {
     let (slot, end) = next.slots;
     let middle = u16::from(slot) + (end - u16::from(slot)) / 2;
-    let given = u8::try_from(middle).ok().filter(|given| *given != slot).ok_or(IssuerError::NothingToSplit)?;
-    let lens = (next.config.subnet_v4, next.config.subnet_v6);
-    let slice = next.slice.split(lens);
-    if slice.is_empty() {
-        return Err(IssuerError::NothingToSplit);
+    let given = u8::try_from(middle).unwrap_or(slot);
+    if given != slot {
+        next.slots.1 = middle;
     }
-    next.slots.1 = middle;
+    BackupReserve { slots: (given, end), slice: next.slice.split((next.config.subnet_v4, next.config.subnet_v6)) }
+}
 
-    Ok(LedgerState {
+/// The state of a new issuer with the same keys.
+fn new_issuer(parent: &LedgerState, BackupReserve { slots, slice }: BackupReserve) -> LedgerState {
+    LedgerState {
         generation: 1,
-        slots: (given, end),
-        next_serial: 1,
+        slots,
+        // In a shared slot, the parent goes on counting until it is lost.
+        next_serial: if slots.0 == parent.slots.0 { parent.next_serial + (1 << 32) } else { 1 },
         slice,
         tokens: BTreeMap::new(),
         issued: BTreeMap::new(),
@@ -174,8 +188,9 @@ fn split_off(next: &mut LedgerState) -> Result<LedgerState, IssuerError> {
         freeing: Vec::new(),
         // The importer repeats in its own records what is revoked, so that it is known even if this host is lost.
         exports: 0,
-        ..next.clone()
-    })
+        reserve: None,
+        ..parent.clone()
+    }
 }
 
 /// Seals a secret with a passphrase. `magic` says what kind of secret it is.

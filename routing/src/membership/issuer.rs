@@ -192,6 +192,7 @@ impl Issuer {
             freeing: Vec::new(),
             revoked: Vec::new(),
             exports: 0,
+            reserve: None,
         }))
     }
 
@@ -315,6 +316,12 @@ impl Issuer {
     #[must_use]
     pub fn exports(&self) -> u32 {
         self.state.exports
+    }
+
+    /// The subnets of forgotten hosts, each with the Unix time from which it is free again.
+    #[must_use]
+    pub fn held_back(&self) -> &[(u64, Prefix)] {
+        &self.state.freeing
     }
 
     /// The newest certificate that it signed for each host.
@@ -556,8 +563,12 @@ impl Issuer {
                 return Err(IssuerError::Request("at most one subnet of each address family can be asked for"));
             }
             // Naming a forgotten host's subnet ends its cooldown.
-            for (_, freed) in next.freeing.extract_if(.., |(_, freed)| freed == prefix) {
-                next.slice.release(freed);
+            let covering: Vec<_> = next.freeing.extract_if(.., |(_, held)| held.covers(prefix)).collect();
+            for (free_from, held) in covering {
+                let mut rest = PoolSlice::new(&[held]);
+                rest.exclude(prefix);
+                next.freeing.extend(rest.free().map(|block| (free_from, block)));
+                next.slice.release(*prefix);
             }
             if !next.slice.take_exactly(prefix) {
                 return Err(IssuerError::NoSubnet);

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use overlay_wire::HostId;
 use overlay_wire::membership::MemberRights;
+use overlay_wire::{HostId, Prefix};
 
+use super::{COOLDOWN_SECS, DEFAULT_VALIDITY_SECS, PoolSlice};
 use crate::past_member::PastMember;
+
+/// The time for which `node rm` holds a host's subnets back.
+const HOLD_SECS: u64 = DEFAULT_VALIDITY_SECS + COOLDOWN_SECS;
 
 /// The hosts that a recovery certifies anew, and those that it revokes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,6 +20,8 @@ pub struct RecoveryPlan {
     pub kept: Vec<PastMember>,
     /// The hosts that are revoked.
     pub left_out: Vec<PastMember>,
+    /// The subnets that were held back before the theft, each with the Unix time from which it is free again.
+    pub held_back: Vec<(u64, Prefix)>,
 }
 
 /// Why the members of a recovery cannot be chosen.
@@ -89,6 +95,31 @@ impl RecoveryPlan {
             }
         }
         Ok(plan)
+    }
+
+    /// Holds back the subnets of the hosts that were removed before the plan's time. `history` has all that this host remembers.
+    pub fn hold_back_removed(&mut self, history: &[PastMember]) {
+        let planned: BTreeSet<HostId> = self.members().chain(&self.left_out).map(|member| member.host).collect();
+        for member in history.iter().filter(|member| !planned.contains(&member.host)) {
+            let Some(cut_off_at) = member.cut_off_at else { continue };
+            self.held_back.extend(member.subnets().map(|subnet| (cut_off_at.saturating_add(HOLD_SECS), subnet)));
+        }
+    }
+
+    /// Holds back all that the old issuers do not list as `free`, for as long as a host that was removed before the history `began` may
+    /// have had it.
+    pub fn hold_back_unknown(&mut self, pool: &[Prefix], free: &[Prefix], began: u64) {
+        // A thief may have emptied the lists, to leave the owner no subnet.
+        if free.is_empty() {
+            return;
+        }
+
+        let mut unknown = PoolSlice::new(pool);
+        let planned = self.members().chain(&self.left_out).flat_map(PastMember::subnets);
+        for known in planned.chain(free.iter().copied()) {
+            unknown.exclude(&known);
+        }
+        self.held_back.extend(unknown.free().map(|block| (began.saturating_add(HOLD_SECS), block)));
     }
 
     /// The hosts that get a new certificate, the recovering one first.

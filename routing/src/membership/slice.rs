@@ -79,6 +79,17 @@ impl PoolSlice {
         self.free.len() != before
     }
 
+    /// Removes every free part of a prefix, and returns those parts.
+    pub fn take_overlap(&mut self, prefix: &Prefix) -> Vec<Prefix> {
+        let parts = if self.is_free(prefix) {
+            vec![*prefix]
+        } else {
+            self.free().filter(|block| prefix.covers(block)).collect()
+        };
+        self.exclude(prefix);
+        parts
+    }
+
     /// Releases a block. Parts that are already free stay free.
     pub fn release(&mut self, prefix: Prefix) {
         if self.is_free(&prefix) {

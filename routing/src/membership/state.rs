@@ -20,7 +20,10 @@ use super::PoolSlice;
 use crate::lists::{list, put_list};
 
 const MAGIC: &[u8; 4] = b"OVIS";
+/// The format of a state without a [`BackupReserve`], and so of every backup.
 const FORMAT: u8 = 1;
+/// The same with a reserve at its end.
+const FORMAT_WITH_RESERVE: u8 = 2;
 const CHECKSUM_DOMAIN: &[u8] = b"overlay issuer state v1\0";
 const CHECKSUM_BYTES: usize = 32;
 
@@ -79,6 +82,13 @@ pub(super) struct TokenEntry {
     pub(super) redeemed: BTreeMap<HostId, SerialNumber>,
 }
 
+/// The slots and subnets that an issuer has given up for whoever imports one of its backups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct BackupReserve {
+    pub(super) slots: (u8, u16),
+    pub(super) slice: PoolSlice,
+}
+
 /// Everything an issuer knows.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct LedgerState {
@@ -101,6 +111,8 @@ pub(super) struct LedgerState {
     /// In the order of revocation, so that full chunks never change.
     pub(super) revoked: Vec<HostId>,
     pub(super) exports: u32,
+    /// The reserve that all backups share, until one of them is imported.
+    pub(super) reserve: Option<BackupReserve>,
 }
 
 impl LedgerState {
@@ -112,10 +124,11 @@ impl LedgerState {
             + self.revoked.len() * 16
             + self.given.len() * 128
             + self.slice.free().count() * 20
+            + self.reserve.as_ref().map_or(0, |reserve| reserve.slice.free().count() * 20)
             + self.freeing.len() * 32;
         let mut out = Zeroizing::new(Vec::with_capacity(capacity));
         out.extend_from_slice(MAGIC);
-        out.push(FORMAT);
+        out.push(if self.reserve.is_some() { FORMAT_WITH_RESERVE } else { FORMAT });
         out.extend_from_slice(&self.generation.to_be_bytes());
         out.extend_from_slice(&*self.ca);
         out.push(u8::from(self.previous.is_some()));
@@ -142,6 +155,11 @@ impl LedgerState {
         });
         put_list(&mut out, self.revoked.iter(), |out, host| out.extend_from_slice(&host.0));
         out.extend_from_slice(&self.exports.to_be_bytes());
+        if let Some(reserve) = &self.reserve {
+            out.push(reserve.slots.0);
+            out.extend_from_slice(&reserve.slots.1.to_be_bytes());
+            put_list(&mut out, reserve.slice.free().collect::<Vec<_>>().iter(), put_prefix);
+        }
         let sum = checksum(&out);
         out.extend_from_slice(&sum);
         out
@@ -151,20 +169,20 @@ impl LedgerState {
         if bytes.get(..MAGIC.len()) != Some(MAGIC) {
             return Err(LedgerStateError::Damaged);
         }
-        match bytes.get(MAGIC.len()) {
-            Some(&FORMAT) => {}
-            Some(&format) if format > FORMAT => return Err(LedgerStateError::Newer(format)),
+        let format = match bytes.get(MAGIC.len()) {
+            Some(&format @ (FORMAT | FORMAT_WITH_RESERVE)) => format,
+            Some(&format) if format > FORMAT_WITH_RESERVE => return Err(LedgerStateError::Newer(format)),
             _ => return Err(LedgerStateError::Damaged),
-        }
+        };
         let at = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(LedgerStateError::Damaged)?;
         let (content, sum) = bytes.split_at(at);
         if content.len() <= MAGIC.len() || checksum(content) != sum {
             return Err(LedgerStateError::Damaged);
         }
-        Self::decode_content(&content[MAGIC.len() + 1..]).map_err(|_| LedgerStateError::Damaged)
+        Self::decode_content(&content[MAGIC.len() + 1..], format).map_err(|_| LedgerStateError::Damaged)
     }
 
-    fn decode_content(content: &[u8]) -> Result<Self, DecodeError> {
+    fn decode_content(content: &[u8], format: u8) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(content);
         let reader = &mut reader;
         let generation = reader.u64("generation")?;
@@ -197,6 +215,7 @@ impl LedgerState {
         let freeing = list(reader, |reader| Ok((reader.u64("free from")?, reader.prefix("freed subnet")?)))?;
         let revoked = list(reader, |reader| reader.host_id("revoked host"))?;
         let exports = reader.u32("exports")?;
+        let reserve = (format == FORMAT_WITH_RESERVE).then(|| backup_reserve(reader)).transpose()?;
         reader.finish()?;
         Ok(Self {
             generation,
@@ -213,8 +232,14 @@ impl LedgerState {
             freeing,
             revoked,
             exports,
+            reserve,
         })
     }
+}
+
+fn backup_reserve(reader: &mut Reader<'_>) -> Result<BackupReserve, DecodeError> {
+    let slots = (reader.u8("reserved slot")?, reader.u16("last reserved slot")?);
+    Ok(BackupReserve { slots, slice: PoolSlice::new(&list(reader, |reader| reader.prefix("reserved block"))?) })
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {

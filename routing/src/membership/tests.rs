@@ -624,19 +624,16 @@ fn slots_of_issuers_never_meet_and_end_some_day() {
     let mut ended = false;
     for round in 0..40u8 {
         let from = usize::from(round) % issuers.len();
-        match issuers[from].export(b"passphrase", CHEAP, &[round; 40]) {
+        match issuers[from].split() {
             Ok(pending) => {
-                let file = issuers[from].commit(pending).expect("fresh");
-                issuers.push(Issuer::import(&file, b"passphrase").expect("right"));
+                let state = issuers[from].commit(pending).expect("fresh");
+                issuers.push(Issuer::restore(&state).expect("whole"));
             }
-            Err(error) => {
-                assert_eq!(error, ExportError::Issuer(IssuerError::NothingToSplit));
-                ended = true;
-            }
+            Err(error) => assert_eq!(error, IssuerError::NothingToSplit),
         }
     }
     for _ in 0..9 {
-        ended |= match issuers[0].export(b"passphrase", CHEAP, &[99; 40]) {
+        ended |= match issuers[0].split() {
             Ok(pending) => issuers[0].commit(pending).is_err(),
             Err(_) => true,
         };
@@ -677,7 +674,7 @@ enum Step {
     AdmitUnstored(u8),
     Explicit(u8, u8),
     Crash,
-    Export,
+    Split,
     Forget(u8),
     Pass(u32),
 }
@@ -688,7 +685,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<u8>().prop_map(Step::AdmitUnstored),
         2 => (any::<u8>(), any::<u8>()).prop_map(|(host, third)| Step::Explicit(host, third)),
         1 => Just(Step::Crash),
-        1 => Just(Step::Export),
+        1 => Just(Step::Split),
         1 => any::<u8>().prop_map(Step::Forget),
         1 => any::<u32>().prop_map(Step::Pass),
     ]
@@ -722,11 +719,11 @@ proptest! {
                     issuers[at] = Issuer::restore(&stored[at]).expect("whole");
                     None
                 }
-                Step::Export => {
-                    if issuers.len() < 5 && let Ok(pending) = issuers[at].export(b"passphrase", CHEAP, &[which; 40]) {
+                Step::Split => {
+                    if issuers.len() < 5 && let Ok(pending) = issuers[at].split() {
                         stored[at] = pending.state_bytes();
-                        let file = issuers[at].commit(pending).expect("fresh");
-                        let next = Issuer::import(&file, b"passphrase").expect("right");
+                        let state = issuers[at].commit(pending).expect("fresh");
+                        let next = Issuer::restore(&state).expect("whole");
                         stored.push(next.state_bytes());
                         issuers.push(next);
                     }

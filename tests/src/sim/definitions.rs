@@ -12,6 +12,8 @@
 //! - S28: two files that are applied with `--prune` at once leave the contents of one.
 //! - S32: a change that was rolled back outranks nothing, and a trial ends no other.
 //! - S33: the definitions are those that the confirmed changes alone would give, or the change that lost is named.
+//! - S34: after a file is applied with `--prune`, the end of earlier trials changes nothing.
+//! - S35: the key of a removed device is banned on every host, whatever the other side of a partition did.
 
 mod checks;
 mod cluster;
@@ -20,6 +22,7 @@ mod forger;
 mod in_force;
 mod model;
 mod pipelines;
+mod removals;
 #[cfg(test)]
 mod tests;
 mod texts;
@@ -33,5 +36,6 @@ pub(crate) use self::command::Intent;
 pub(crate) use self::forger::{attack, reinstall_forger};
 pub(crate) use self::model::Case;
 pub(crate) use self::pipelines::{PipelineCounts, Pipelines};
+pub(crate) use self::removals::{require_lasting_ban, require_lasting_prune};
 pub(crate) use self::texts::key_of;
 pub(crate) use self::trials::require_trial_ends;

@@ -1,5 +1,7 @@
 //! Pipelines and short-lived hosts together, on real daemons.
 
+mod lasting;
+
 use std::process::Output;
 use std::time::Duration;
 
@@ -255,6 +257,12 @@ fn trial_is_always_named_and_is_refused_where_others_would_not_run_it() -> Resul
     fleet.expect(0, "h1", "service add web --port 80")?;
     fleet.expect(0, "h1", "service set web --set timeout=7s --confirm 1h")?;
     fleet.says(0, "h1", "service set web --set timeout=7s --confirm 2h", "overlayctl changes confirm")?;
+    fleet.expect(0, "h1", "changes rollback")?;
+
+    let quiet = fleet.expect(0, "h1", "--quiet service set web --set timeout=8s --confirm 1h")?;
+    let answer: Value =
+        serde_json::from_str(&fleet.expect(0, "h1", "--json service set web --set timeout=8s --confirm 2h")?)?;
+    ensure!(quiet.contains("overlayctl changes confirm") && answer["trial"].is_string(), "{quiet} {answer}");
     fleet.expect(0, "h1", "changes rollback")?;
 
     lab.stop_daemon("h2")?;

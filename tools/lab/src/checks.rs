@@ -1,5 +1,6 @@
 //! Checks on the source: size of files, directions between crates, import cycles, and what the pure crates may use.
 
+mod advice;
 mod cycles;
 mod directions;
 mod provenance;
@@ -111,6 +112,22 @@ pub(crate) fn file_sizes() -> Result<()> {
         }
     }
     report(&long)
+}
+
+/// The commands in the product's messages quote their arguments.
+pub(crate) fn quoted_advice() -> Result<()> {
+    let mut faults = Vec::new();
+    for file in sources::files("", ".rs")? {
+        if ["tools/", "netns-harness/"].iter().any(|start| file.starts_with(start)) || file.contains("tests") {
+            continue;
+        }
+        let text = std::fs::read_to_string(workspace().join(&file))?;
+        for (number, line) in (1..).zip(text.lines()).take_while(|(_, line)| *line != "mod tests {") {
+            let names = advice::unquoted(line).into_iter();
+            faults.extend(names.map(|name| format!("{file}:{number}: pass `{name}` through ShellWord")));
+        }
+    }
+    report(&faults)
 }
 
 /// Whether a doc comment has an example that `cargo test --doc` would run. Without one, that command only costs time.

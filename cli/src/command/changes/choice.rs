@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::{ApiError, LostVersion};
 use overlay_control::codes::Code;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::VersionId;
 
 use crate::args::LostVersionArgs;
@@ -50,7 +51,7 @@ pub(super) fn check_restorable(chosen: &[&LostVersion]) -> Result<(), ApiError> 
         if version.overwritten_by.is_none() {
             let why = format!("{} was not overwritten; only this host has that version", version.key);
             let id = short_id(version.lost.id);
-            let next = format!("define it again, or drop it with `overlayctl changes accept {id}`");
+            let next = format!("define it again, or drop it with `overlayctl changes accept {}`", ShellWord(&id));
             return Err(ApiError::new(Code::Conflict, UNCHANGED, why, next));
         }
         by_key.entry(&version.key).or_default().push(version);

@@ -6,6 +6,7 @@ use overlay_control::api::{DeviceAdded, DeviceTunnel, NewDevice, call};
 use overlay_control::codes::exit;
 use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use rand_core::{Rng as _, UnwrapErr};
 use rustix::fs::{FileType, Mode};
 use serde_json::json;
@@ -112,7 +113,8 @@ fn notes(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Vec<String> {
     if args.networks.is_empty() {
         notes.push(format!(
             "{name} reaches no container or service yet, unless a rule about `device:{name}` allows it; \
-             `overlayctl device set {name} --network NETWORK` opens one of `overlayctl network list`"
+             `overlayctl device set {} --network NETWORK` opens one of `overlayctl network list`",
+            ShellWord(&name)
         ));
     }
     if args.endpoint.is_none() {

@@ -21,6 +21,7 @@ use super::kubectl::Kubectl;
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, network_unavailable, readiness, text};
 use crate::args::{ClusterAccess, ClusterRemoveArgs};
 use crate::output::{CliError, CliResult, Output};
+use overlay_wire::ShellWord;
 use pods::{CleanupProgress, DaemonSetSettings};
 
 /// The annotation of the namespace that holds an [`DaemonSetSettings`] once the DaemonSet is gone.
@@ -286,12 +287,7 @@ fn report(output: &mut Output, nodes: &NodeOutcomes, retry: &str) -> Result<(), 
 fn retry_command(access: &ClusterAccess, image: &str) -> String {
     let file = access.kubeconfig.as_ref().map(|file| file.to_string_lossy());
     let options = [("kubeconfig", file.as_deref()), ("context", access.context.as_deref()), ("image", Some(image))];
-    let given = options.into_iter().filter_map(|(option, value)| {
-        let value = value?;
-        let is_plain = !value.is_empty() && value.chars().all(|c| c.is_ascii_alphanumeric() || "@:/._-".contains(c));
-        let value = if is_plain { value.to_owned() } else { format!("'{}'", value.replace('\'', r"'\''")) };
-        Some(format!(" --{option} {value}"))
-    });
+    let given = options.into_iter().filter_map(|(option, value)| Some(format!(" --{option} {}", ShellWord(value?))));
     format!("overlayctl kubernetes remove{}", given.collect::<String>())
 }
 

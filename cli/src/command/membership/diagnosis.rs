@@ -8,6 +8,7 @@ use overlay_control::api::{
     ApiError, ControlState, DoctorMode, Finding, FindingStatus, Problem, RouteEntry, Status, call,
 };
 use overlay_control::codes::Code;
+use overlay_wire::ShellWord;
 
 use super::{Context, REMOTE_TIMEOUT};
 
@@ -81,7 +82,7 @@ fn duplicate_subnet(status: &Status, refused: &[RouteEntry]) -> Option<LikelyCau
     })?;
     let next = format!(
         "run `overlayctl leave` here and `overlayctl node rm {}` on the issuer, then join with a new token",
-        status.host.name
+        ShellWord(&status.host.name)
     );
     Some(LikelyCause { why, next })
 }

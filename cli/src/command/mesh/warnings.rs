@@ -1,6 +1,7 @@
 //! Warns of the settings of a service that the mesh breaks or ignores.
 
 use overlay_routes::mesh::ServiceRules;
+use overlay_wire::ShellWord;
 use overlay_wire::service::{BalancingAlgorithm, PortProtocol, ServiceDefinition, ServiceMode, ServicePort};
 
 use crate::units;
@@ -26,7 +27,8 @@ pub(super) fn all(
     if !definition.affinity.timeout.is_zero() && !has_cookie {
         warnings.push(format!(
             "warning: --affinity does not apply to requests in the mesh; \
-             for clients that keep cookies, use `overlayctl service set {name} --set affinity=COOKIE`"
+             for clients that keep cookies, use `overlayctl service set {} --set affinity=COOKIE`",
+            ShellWord(&name)
         ));
     }
 
@@ -47,7 +49,8 @@ fn doubtful_ports(name: &str, ports: &[ServicePort]) -> Option<String> {
     let numbers = units::list(&tcp.iter().map(|port| port.port).collect::<Vec<_>>());
     Some(format!(
         "warning: the ports {numbers} of {name} must all speak HTTP without TLS, or their clients fail; \
-         name those that do with `overlayctl service set {name} --set 'ports=[PORT]'`"
+         name those that do with `overlayctl service set {} --set 'ports=[PORT]'`",
+        ShellWord(&name)
     ))
 }
 

@@ -3,6 +3,7 @@
 use overlay_control::api::{ApiError, CertificateInfo};
 use overlay_control::codes::Code;
 use overlay_wire::HostId;
+use overlay_wire::ShellWord;
 
 use super::package::{PackageFormat, VERSION};
 use super::target::{TargetMembership, TargetSurvey};
@@ -173,7 +174,7 @@ fn check_original(survey: &TargetSurvey, member: &TargetMembership, typed_name: 
 fn kept_name(member: &TargetMembership, requested: Option<&str>) -> Result<String, ApiError> {
     let name = &member.name;
     if requested.is_some_and(|requested| requested != name) {
-        let next = format!("leave out --name, or run `overlayctl node rm {name}` first");
+        let next = format!("leave out --name, or run `overlayctl node rm {}` first", ShellWord(&name));
         return Err(refusal(Code::Conflict, &format!("it is a member already, as {name}"), &next));
     }
     Ok(name.clone())
@@ -205,8 +206,10 @@ fn free_name(survey: &TargetSurvey, cluster_hosts: &ClusterHosts, requested: Opt
     if let Some(name_owner) = cluster_hosts.name_owner(survey, &name) {
         let mut next = "choose another with --name".to_owned();
         if !cluster_hosts.is_alive(name_owner) {
-            next +=
-                &format!("; if it replaces that host, which does not answer, run `overlayctl node rm {name}` first");
+            next += &format!(
+                "; if it replaces that host, which does not answer, run `overlayctl node rm {}` first",
+                ShellWord(&name)
+            );
         }
         return Err(refusal(Code::Conflict, &format!("another member has the name {name}"), &next));
     }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use getrandom::SysRng;
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
+use overlay_wire::ShellWord;
 use rand_core::{Rng as _, UnwrapErr};
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
@@ -260,7 +261,7 @@ impl Drop for RemoteShell {
 
 /// Quotes text as one word for the shell. A line break, which would end the command, becomes a space.
 pub(super) fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''").replace('\n', " "))
+    ShellWord(text.replace('\n', " ")).to_string()
 }
 
 /// The end of a program's output as one line, for an error.

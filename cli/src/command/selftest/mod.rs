@@ -11,6 +11,7 @@ use overlay_control::api::{
     EndpointServices, EngineKind, Finding, FindingStatus, PeerKind, Problem, Status, TraceOutcome, TraceRequest,
     TraceStep, call,
 };
+use overlay_wire::ShellWord;
 use overlay_wire::packet::protocol;
 use overlay_wire::service::Registration;
 
@@ -246,7 +247,7 @@ impl HostSelftest<'_, '_> {
                 None => self.note(
                     PEERS,
                     FindingStatus::Bad,
-                    format!("no subnet of {name} is known; see `overlayctl peer show {name}`"),
+                    format!("no subnet of {name} is known; see `overlayctl peer show {}`", ShellWord(&name)),
                 ),
             }
         }

@@ -2,6 +2,7 @@
 
 use overlay_control::api::{ApiError, DefinitionChange, Done, call};
 use overlay_control::codes::Code;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::service::{ServiceDefinition, ServiceMode};
 
@@ -208,7 +209,9 @@ impl ServiceEdit<'_> {
             // Scripts may rely on a repeated definition being reported like a new one.
             updated.requested_text(&self.keys.service).is_some()
         };
-        is_defined.then(|| format!("service {name} is defined; `overlayctl service show {name}` shows its address"))
+        is_defined.then(|| {
+            format!("service {name} is defined; `overlayctl service show {}` shows its address", ShellWord(&name))
+        })
     }
 }
 

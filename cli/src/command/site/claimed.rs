@@ -2,6 +2,7 @@
 
 use overlay_control::api::{ApiError, SiteList, call};
 use overlay_control::codes::Code;
+use overlay_wire::ShellWord;
 
 use crate::args::{SettingArgs, SiteArgs};
 use crate::command::Context;
@@ -18,10 +19,11 @@ pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Opti
     let hosts = if args.hosts.is_empty() { hosts } else { &args.hosts };
     let options = options(hosts, &args.settings);
     let next = if !args.to.is_empty() {
-        let command = format!("overlayctl site add {} --to {} {options}", quote(&name), quote(&args.to.join(",")));
+        let command =
+            format!("overlayctl site add {} --to {} {options}", ShellWord(&name), ShellWord(args.to.join(",")));
         format!("`{command}` defines a site in its place, with only the guards of the delegation")
     } else {
-        format!("`overlayctl site allow {} {options}` changes every name claimed under it", quote(delegation))
+        format!("`overlayctl site allow {} {options}` changes every name claimed under it", ShellWord(delegation))
     };
 
     let what = format!("the site `{name}` has no definition of its own");
@@ -30,15 +32,9 @@ pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Opti
 }
 
 fn options(hosts: &[String], settings: &SettingArgs) -> String {
-    let mut options = vec![format!("--hosts {}", quote(&hosts.join(",")))];
-    options.extend(settings.set.iter().map(|setting| format!("--set {}", quote(setting))));
-    options.extend(settings.unset.iter().map(|key| format!("--unset {}", quote(key))));
+    let mut options = vec![format!("--hosts {}", ShellWord(hosts.join(",")))];
+    options.extend(settings.set.iter().map(|setting| format!("--set {}", ShellWord(setting))));
+    options.extend(settings.unset.iter().map(|key| format!("--unset {}", ShellWord(key))));
     options.extend(settings.trial.confirm.map(|time| format!("--confirm {}s", time.as_secs())));
     options.join(" ")
-}
-
-/// Quotes a word for the shell, if it needs that.
-fn quote(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.,:/=@".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }

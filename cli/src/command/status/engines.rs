@@ -12,6 +12,7 @@ use overlay_plugins::cni_install::CONF_DIR;
 use overlay_plugins::docker::{DOCKER_SOCKET, PLUGIN_SOCKET, STATE_DIR, ask_dockerd, damaged_file};
 use overlay_plugins::docker_install::{SERVICE_UNIT, SOCKET_UNIT};
 use overlay_plugins::podman::PodmanInstall;
+use overlay_wire::ShellWord;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
@@ -80,8 +81,10 @@ fn docker_without_plugin(symptom: &str) -> Option<Problem> {
         let start = if service.is_some() { format!(" && {restart}") } else { String::new() };
         why = format!("the plugin cannot start, because {file} is damaged");
         next = format!(
-            "restore the file from a backup; or run `mv {file} {file}.damaged{start}`, and recreate the network or \
-             container that it describes"
+            "restore the file from a backup; or run `mv {} {}.damaged{start}`, and recreate the network or \
+             container that it describes",
+            ShellWord(&file),
+            ShellWord(&file)
         );
     } else if service == Some(UnitState::Failed) {
         why = format!("{SERVICE_UNIT} has failed");
@@ -148,7 +151,7 @@ fn cni(context: &Context<'_>) -> Option<Problem> {
     let options = CniArgs { name: String::new(), bin_dir: None, conf_dir: CONF_DIR.into() };
     let networks = plugin::plan(context, options).ok()?.networks_without_plugin();
     let why = format!("{CONF_DIR} names the program overlay-cni, which is not in any plugin directory");
-    let next = format!("run `overlayctl plugin cni install --name {}`", networks.first()?);
+    let next = format!("run `overlayctl plugin cni install --name {}`", ShellWord(networks.first()?));
     missing("CNI", networks, why, next)
 }
 

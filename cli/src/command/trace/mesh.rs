@@ -12,6 +12,7 @@ use overlay_routes::gateway::SitePlan;
 use overlay_routes::normalise::PathForm;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::{Reason, Rule, Site, ValidationError, forwarded, mesh, normalise};
+use overlay_wire::ShellWord;
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
@@ -142,7 +143,7 @@ fn route(
             }
             tracer.check_address(&site, rule, traced.client)?;
             let to = serve(tracer, (traced, &checked), (&site, rule))?;
-            (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
+            (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", ShellWord(&to.service)))
         }
         MeshRules::Plans(plans) => {
             let text = namespace.and_then(|it| plans.get(it)).or_else(|| plans.get(""));

@@ -19,6 +19,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{CertificateSource, PlainHttp};
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::DefinitionKind;
 
 use super::arrival::{self, ClientConnection};
@@ -361,7 +362,7 @@ fn follow(
     let add = format!(
         "overlayctl site add {} --to SERVICE; if a container's label claims the name, `overlayctl status` on its host says \
          what is wrong",
-        checked.host()
+        ShellWord(checked.host())
     );
     let visited = visited.or_else(|| tracer.refuse("site", Reason::NoSite, "", Some(add)))?;
     let VisitedSite { detail, site, .. } = visited;
@@ -412,7 +413,7 @@ fn follow(
         tracer.pass("url", url::describe(&url, site, rule));
         format!("see `overlayctl status` on {}", proxy.name)
     } else {
-        format!("see `overlayctl service show {}`", to.service)
+        format!("see `overlayctl service show {}`", ShellWord(&to.service))
     };
     let mut instance = tracer.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
     if to.is_url() && instance.ip().is_loopback() {

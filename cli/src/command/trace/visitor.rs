@@ -7,6 +7,7 @@ use overlay_routes::admission::{
     ClientDirectory, ClientNetwork, ClientRefusal, NameScope, PolicyDemand, SiteClient, admit,
 };
 use overlay_routes::{Reason, Rule, Site};
+use overlay_wire::ShellWord;
 use overlay_wire::service::visitor::VisitorEntry;
 
 use super::tracer::RequestTracer;
@@ -164,7 +165,8 @@ impl VisitedSite {
             permit += &format!(", also in that of {}", guarded_by.join(" and "));
         }
         if let Some(kept) = &self.detail.kept_guards {
-            permit = format!("`overlayctl site forget {name}`, because the name keeps {kept}; and {permit}");
+            permit =
+                format!("`overlayctl site forget {}`, because the name keeps {kept}; and {permit}", ShellWord(&name));
         }
         tracer.add("visitors", TraceOutcome::Denied, text, Some(permit));
         None

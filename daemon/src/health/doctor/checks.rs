@@ -7,6 +7,7 @@ use overlay_plumbing::desired::{IpFamily, uses};
 use overlay_plumbing::firewall::forward::{BlockingChain, ForwardingHost, blocking_chains};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
+use overlay_wire::ShellWord;
 
 use super::context::{CheckContext, DaemonInputs, MachineRecord, NeighbourTable};
 use super::outcome::DoctorCheck;
@@ -178,7 +179,8 @@ fn reach(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let advice = match reach.iter().find(|r| !r.arrived && r.is_udp()) {
         Some(silent) => format!(
             "open UDP port {} in the firewall of both hosts and of the network between; `overlayctl doctor --peer {}` says more",
-            config.listen_port, silent.peer
+            config.listen_port,
+            ShellWord(&silent.peer)
         ),
         None => {
             "open it in the firewall of both hosts and of the network between, or use encapsulation = \"wireguard\""
@@ -266,7 +268,8 @@ fn mtu(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
             available + 1
         );
         let enough = IPV6_MIN_MTU + context.inputs.overhead;
-        let advice = format!("ip link set {} mtu {enough}, or more, if the network carries it", narrow.name);
+        let advice =
+            format!("ip link set {} mtu {enough}, or more, if the network carries it", ShellWord(&narrow.name));
         return DoctorCheck::advised(name, why, advice);
     }
     if config.mtu > available {
@@ -303,7 +306,8 @@ fn machine(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
         return DoctorCheck::skipped(name, "this state directory remembers no machine yet");
     };
     let record = MachineRecord::path(&config.state_dir);
-    let advice = format!("on a clone: {own_identity}; on the same machine as before: rm {}", record.display());
+    let advice =
+        format!("on a clone: {own_identity}; on the same machine as before: rm {}", ShellWord(record.display()));
     if is_set(&first.id) && first.id != context.machine.id {
         let why = "/etc/machine-id has changed since this identity was first seen: a clone, or a new machine-id";
         return DoctorCheck::advised(name, why, advice);
@@ -322,7 +326,7 @@ fn own_identity(inputs: &DaemonInputs) -> String {
         Some(path) => format!(
             "move {0} away, make a new key with `overlayctl key generate --out {0}`, owned by the daemon's user, write \
              what it prints into the other hosts' files, and restart overlayd",
-            path.display()
+            ShellWord(path.display())
         ),
         None => "run `overlayctl leave`, then `overlayctl join` with a new token".to_owned(),
     }

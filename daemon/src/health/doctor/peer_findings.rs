@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use overlay_wire::Encapsulation;
+use overlay_wire::ShellWord;
 
 use super::outcome::DoctorCheck;
 
@@ -149,7 +150,7 @@ pub(crate) fn checks(peer_findings: &PeerFindings) -> Vec<DoctorCheck> {
     if let Some(kind) = peer_findings.plain_unused {
         let why = format!(
             "{kind} is configured and WireGuard in use, so it was not probed; `overlayctl peer show {}` says why",
-            peer_findings.peer
+            ShellWord(&peer_findings.peer)
         );
         checks.push(DoctorCheck::skipped("peer-data", why));
     }
@@ -278,7 +279,8 @@ fn check_data_path(peer_findings: &PeerFindings, data: &EchoResult) -> DoctorChe
         format!("{lost}; {direction}: IP protocol {protocol} is dropped by a firewall or by the network between"),
         format!(
             "open IP protocol {protocol} on both hosts, as with a rule `meta l4proto {protocol} accept`; where the network \
-             drops it: `overlayctl peer set {peer} encapsulation=wireguard`"
+             drops it: `overlayctl peer set {} encapsulation=wireguard`",
+            ShellWord(&peer)
         ),
     )
 }

@@ -37,6 +37,8 @@ impl IssuerTask {
     pub(super) async fn export(&mut self, passphrase: SecretText) -> Result<Response, ApiError> {
         let mut random = [0; 40];
         UnwrapErr(SysRng).fill_bytes(&mut random);
+        // A member may just have imported the last backup.
+        self.refresh_cluster_state().await;
         let issuer = self.issuer.take().ok_or_else(not_issuer)?;
         // Stretching the passphrase takes a while and 64 MiB: not on the thread of the control plane.
         let stretched = tokio::task::spawn_blocking(move || {
@@ -54,7 +56,7 @@ impl IssuerTask {
         self.issuer = Some(issuer);
         let pending = exported.map_err(|error| export_refused(&error))?;
         let file = self.commit(pending).await?;
-        self.events.info("authority-exported", None, "its key and half of what is left of the pool went into a file");
+        self.events.info("authority-exported", None, "its key and the reserve of its backups went into a file");
         // `room` is the number of hosts that this issuer can still admit.
         let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.remaining_capacity());
         Ok(Response::Membership(MembershipResponse::Export(AuthorityExport { file, room })))
@@ -138,7 +140,7 @@ impl IssuerTask {
         let notes = [
             "the authority has a new key; the old one is trusted until `overlayctl ca rotate --finish`",
             "next: `overlayctl ca export FILE`, then `overlayctl cert renew` on every member",
-            "each other issuer needs an export of its own: `overlayctl ca import FILE` there",
+            "each other issuer needs an export of its own: run `overlayctl ca import FILE` there before you make the next",
         ];
         let mut notes = notes.map(str::to_owned).to_vec();
         let usable = first_names(self.usable_tokens().iter().map(ToString::to_string));

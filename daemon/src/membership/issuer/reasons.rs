@@ -32,7 +32,7 @@ impl IssuerTask {
         }
 
         let pending = self.trusted_issuer()?.revoke(reason.mark(host)).map_err(|error| refused(&error))?;
-        self.commit(pending).await.map(drop)
+        self.commit_revocation(pending).await.map(drop)
     }
 
     fn is_issuer(&self, host: HostId) -> bool {

@@ -6,7 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::SecretText;
 use overlay_control::{ApiError, Code};
-use overlay_routing::membership::{ClusterState, Issuer, IssuerError};
+use overlay_routing::membership::{ClusterState, Issuer, IssuerError, ca_id};
+use overlay_wire::ShellWord;
 use overlay_wire::membership::{CaId, MemberRights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
@@ -79,7 +80,8 @@ impl IssuerTask {
         }
 
         let pending = self.issuer_with_newest_key()?.split().map_err(|error| {
-            let next = format!("import a backup there, or run `overlayctl node promote {name} --policy-only`");
+            let next =
+                format!("import a backup there, or run `overlayctl node promote {} --policy-only`", ShellWord(&name));
             ApiError::new(Code::Conflict, what, error.to_string(), next)
         })?;
         let state = self.commit(pending).await?;
@@ -159,20 +161,36 @@ impl IssuerTask {
 
     async fn resign(&mut self, requester: HostId) -> Result<Vec<Prefix>, ApiError> {
         self.refuse_on_node()?;
+        if let Some(issuer) = self.give_up_key("another issuer has demoted this host").await? {
+            self.transfers.returned_blocks.insert(requester, issuer.slice().free().collect());
+        }
+        Ok(self.transfers.returned_blocks.get(&requester).cloned().unwrap_or_default())
+    }
+
+    /// Whether a recovery has replaced this host's key, and has kept the host as an ordinary member.
+    pub(super) fn is_left_over_from_recovery(&self) -> bool {
+        let own = self.member_state.certificate().map(|own| own.certificate);
+        let trusted = self.member_state.trusted.load();
+        let is_plain_member = own.is_some_and(|own| {
+            !own.rights.contains(MemberRights::ISSUER) && trusted.iter().any(|key| ca_id(key) == own.ca)
+        });
+        is_plain_member && self.lent_state.loan.is_none() && self.issuer.is_some() && self.trusted_issuer().is_err()
+    }
+
+    /// Deletes the authority's key, and returns the issuer that had it.
+    pub(super) async fn give_up_key(&mut self, cause: &str) -> Result<Option<Issuer>, ApiError> {
         let store = self.store.clone();
         let erased = tokio::task::spawn_blocking(move || store.erase_issuer()).await.map_err(|_| ended("issuer"))?;
         erased.map_err(|error| error.to_api())?;
 
-        if let Some(issuer) = self.issuer.take() {
-            self.transfers = AuthorityTransfers::default();
-            self.transfers.returned_blocks.insert(requester, issuer.slice().free().collect());
-            self.was_restored = false;
-            self.publish();
-            self.send_to_director(MembershipChange::StopIssuing).await;
-            self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
-            self.events.info("issuer-ended", None, "another issuer has demoted this host");
-        }
-        Ok(self.transfers.returned_blocks.get(&requester).cloned().unwrap_or_default())
+        let Some(issuer) = self.issuer.take() else { return Ok(None) };
+        self.transfers = AuthorityTransfers::default();
+        self.was_restored = false;
+        self.publish();
+        self.send_to_director(MembershipChange::StopIssuing).await;
+        self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
+        self.events.info("issuer-ended", None, cause);
+        Ok(Some(issuer))
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {

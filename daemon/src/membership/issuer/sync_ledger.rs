@@ -4,6 +4,7 @@ use overlay_control::ApiError;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routing::membership::{ClusterState, Issuer, ca_id};
+use overlay_wire::ShellWord;
 use overlay_wire::membership::CaId;
 use tokio::sync::oneshot;
 
@@ -30,6 +31,11 @@ impl IssuerTask {
 
     /// Updates the ledger from the members' state, and publishes the records that they lack.
     pub(super) async fn sync_ledger(&mut self) {
+        if self.is_left_over_from_recovery()
+            && let Err(error) = self.give_up_key("a recovery has replaced the authority").await
+        {
+            tracing::debug!(cause = error.why, "the old authority's key could not be deleted");
+        }
         if self.issuer.is_none() {
             return;
         }
@@ -90,7 +96,10 @@ impl IssuerTask {
                 code: ProblemCode::IssuerTwice.into(),
                 what: format!("this host and {name} have imported the same backup"),
                 why: "they could give out the same subnet while they cannot reach each other".to_owned(),
-                next: format!("run `overlayctl node rm {name}` if it is gone; otherwise invite on only one of the two"),
+                next: format!(
+                    "run `overlayctl node rm {}` if it is gone; otherwise invite on only one of the two",
+                    ShellWord(&name)
+                ),
             });
         }
         if self.trusted_issuer().is_err() {

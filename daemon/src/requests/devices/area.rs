@@ -120,6 +120,13 @@ impl DefinitionArea for DeviceArea {
     }
 
     fn export_notes(&self, current: &Definitions, now_ms: u64) -> Vec<String> {
-        DeviceSpec::unreadable_note(current, now_ms).into_iter().collect()
+        let mut notes = Vec::from_iter(DeviceSpec::unreadable_note(current, now_ms));
+        let bans = current.of_kind(DefinitionKind::DEVICE_BAN).count();
+        if bans > 0 {
+            notes.push(format!(
+                "the keys that `device rm` has banned are left out: {bans}; a rebuilt cluster lacks them"
+            ));
+        }
+        notes
     }
 }

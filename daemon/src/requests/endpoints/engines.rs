@@ -9,6 +9,7 @@ use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::attachment::LocalAttachments;
 use overlay_plumbing::lease::write_durably;
+use overlay_wire::ShellWord;
 use parking_lot::Mutex;
 
 use crate::requests::{done, not_found};
@@ -204,6 +205,6 @@ fn stopped(containers: &[StoppedContainer]) -> Option<Problem> {
             first_names(containers.iter().map(|it| it.name.as_str()))
         ),
         why: format!("{}: {}", first.name, first.why),
-        next: format!("run `docker start {}`, or remove the container", first.name),
+        next: format!("run `docker start {}`, or remove the container", ShellWord(&first.name)),
     })
 }

@@ -12,6 +12,7 @@ use overlay_director::networks::{StoredNetwork, check_name, check_pool};
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::networks::{ClusterNetwork, ClusterNetworks};
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkMode, NetworkOptions};
 use tokio::time::Instant;
@@ -153,7 +154,8 @@ impl NetworkRequests {
             format!("network {name} exists and is not {}", description(&requested)),
             declared,
             format!(
-                "leave the options out to take part in it (`overlayctl network add {name}`), or choose another name"
+                "leave the options out to take part in it (`overlayctl network add {}`), or choose another name",
+                ShellWord(&name)
             ),
         )
     }
@@ -262,7 +264,11 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
         code: ProblemCode::NetworkConflict.into(),
         what: format!("hosts disagree about network {name}; it is {}", description(&network.options)),
         why: declared(&view.networks, name),
-        next: format!("on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network add {name}`"),
+        next: format!(
+            "on the hosts that differ: `overlayctl network rm {}` and `overlayctl network add {}`",
+            ShellWord(&name),
+            ShellWord(&name)
+        ),
     });
     disputed.chain(unfiltered).chain(crate::requests::endpoints::dns::problem(name_state, settings)).collect()
 }

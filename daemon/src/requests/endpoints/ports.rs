@@ -27,8 +27,8 @@ impl PortRequests {
             NatRequest::PublishAll(requests) => self.publish(requests, Vec::new()).await,
             NatRequest::PublishBeside { ports, sockets } => self.publish(ports, sockets).await,
             NatRequest::Unpublish(selector) => {
-                let gone = plumbing
-                    .change(async move |plumber| plumber.unpublish(&selector).await)
+                let (gone, is_unsaved) = plumbing
+                    .change(async move |plumber| Ok((plumber.unpublish(&selector).await?, plumber.has_unsaved_ports())))
                     .await
                     .map_err(ApiError::from)?;
                 if !gone.is_empty() {
@@ -37,7 +37,11 @@ impl PortRequests {
                 for port in &gone {
                     self.events.info("port-unpublished", Some(&port.owner), port.to_string());
                 }
-                Ok(done(!gone.is_empty(), gone.iter().map(|port| format!("{port} is no longer published")).collect()))
+                let mut notes: Vec<String> = gone.iter().map(|port| format!("{port} is no longer published")).collect();
+                if is_unsaved {
+                    notes.push("this host could not save the change, and would restart without it".to_owned());
+                }
+                Ok(done(!gone.is_empty(), notes))
             }
             NatRequest::List => Ok(Response::PublishedPorts(
                 plumbing.read(|plumber| plumber.published()).await.map_err(ApiError::from)?,

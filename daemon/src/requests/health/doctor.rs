@@ -23,7 +23,7 @@ use crate::requests::not_found;
 use crate::requests::peers::PRESHARED_KEY;
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::ask;
-use crate::requests::peers::ask::PeerProber;
+use crate::requests::peers::ask::{ClockSample, PeerProber};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::{StaticHostInfo, plumbing_config};
 use crate::state::packet_path::PacketPath;
@@ -162,7 +162,8 @@ impl DoctorRunner {
                 inputs.asked = Some(answers.asked);
             }
             None => {
-                (inputs.clock_offsets, inputs.paths) = tokio::join!(self.prober.ask_clocks(), self.prober.ask_sizes())
+                (inputs.clock_offsets, inputs.paths) =
+                    tokio::join!(self.prober.ask_clocks(ClockSample::Few), self.prober.ask_sizes())
             }
         }
         Ok(())

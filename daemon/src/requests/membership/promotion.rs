@@ -5,6 +5,7 @@ use std::time::Duration;
 use overlay_control::api::{CertificateInfo, Problem, PromotionKind, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::HostId;
+use overlay_wire::ShellWord;
 use overlay_wire::membership::{Certificate, MemberRights};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -27,7 +28,7 @@ impl MembershipRequests {
         let (host, held) = self.member_to_change(name).await?;
         if held.is_name_withheld() {
             let why = "it has picked a name that has permissions, and nobody has confirmed that it is that host";
-            let next = format!("if it is, run `overlayctl node grant {name}` first");
+            let next = format!("if it is, run `overlayctl node grant {}` first", ShellWord(&name));
             return Err(ApiError::new(Code::Conflict, format!("{name} was not promoted"), why, next));
         }
 
@@ -61,14 +62,14 @@ impl MembershipRequests {
         let name = &held.name;
         if host == self.host_info.id {
             let why = "the cluster could be left without an issuer";
-            let next = format!("run `overlayctl node demote {name}` on another issuer");
+            let next = format!("run `overlayctl node demote {}` on another issuer", ShellWord(&name));
             return Err(ApiError::new(Code::Invalid, "this host cannot demote itself", why, next));
         }
 
         let mut notes = vec![format!("{name} cannot change the cluster")];
         let mut blocks = Vec::new();
         if held.rights.contains(MemberRights::ISSUER) {
-            let next = format!("start it; if it is gone, run `overlayctl node rm {name}`");
+            let next = format!("start it; if it is gone, run `overlayctl node rm {}`", ShellWord(&name));
             blocks = self.ask_member(host, name, &MemberQuery::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
@@ -97,9 +98,9 @@ impl MembershipRequests {
         let promote = if *sole == own {
             let candidates = view.members.iter().filter(|member| member.authority.certificate().is_some());
             let best = candidates.min_by_key(|member| (!member.state.is_reachable(), &member.name))?;
-            format!("overlayctl node promote {}", best.name)
+            format!("overlayctl node promote {}", ShellWord(&best.name))
         } else {
-            format!("overlayctl node promote {}", own.certificate.name)
+            format!("overlayctl node promote {}", ShellWord(&own.certificate.name))
         };
 
         let name = &sole.certificate.name;
@@ -139,7 +140,7 @@ impl MembershipRequests {
 
     async fn send_authority(&self, host: HostId, name: &str) -> Result<(), ApiError> {
         if self.is_node() {
-            let policy_only = format!("run `overlayctl node promote {name} --policy-only`");
+            let policy_only = format!("run `overlayctl node promote {} --policy-only`", ShellWord(&name));
             return Err(ApiError { next: policy_only, ..issuer_state::kept_in_secret() });
         }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::join_all;
+use getrandom::SysRng;
 use overlay_control::api::{
     MembershipResponse, RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, RecoveryReport, Response,
 };
@@ -16,6 +18,7 @@ use overlay_wire::HostId;
 use overlay_wire::codec::Reader;
 use overlay_wire::gossip::{Grant, Record};
 use overlay_wire::membership::{CaId, MemberRights};
+use rand_core::UnwrapErr;
 use zeroize::Zeroizing;
 
 use super::{MembershipRequests, POLL};
@@ -23,9 +26,12 @@ use crate::changes::director_handle::{DirectorRequest, MembershipChange, Recover
 use crate::driver::static_members;
 use crate::membership::{IssuerRequest, RecoveryOrder, RightsWork};
 use crate::requests::done;
+use crate::requests::traffic::queries::MemberQuery;
 
 /// How long a recovery waits for the kept members before it names those that are missing.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The members that are asked before a rotation. All hear the same statements, so a few are enough.
+const ROTATION_WITNESSES: usize = 8;
 
 impl MembershipRequests {
     pub(super) fn recovery_key(&self) -> Result<Response, ApiError> {
@@ -72,7 +78,10 @@ impl MembershipRequests {
 
     pub(super) async fn recover(&self, request: RecoverRequest) -> Result<Response, ApiError> {
         self.check_recoverable()?;
-        let (plan, pardoned) = self.plan_recovery(&request).await?;
+        let (mut plan, pardoned) = self.plan_recovery(&request).await?;
+        let history_began = self.members_since(0).await?.err().flatten().unwrap_or(0);
+        plan.hold_back_removed(&self.members_since(history_began).await?.unwrap_or_default());
+
         let mut hosts: Vec<RecoveryHost> = plan.members().map(|member| describe(member, &plan)).collect();
         hosts.extend(plan.left_out.iter().map(|member| describe(member, &plan)));
         hosts.sort_by_key(|host| (!host.kept, host.name.clone()));
@@ -93,12 +102,14 @@ impl MembershipRequests {
             revoked.truncate(Issuer::MAX_RECOVERED_REVOCATIONS);
         }
 
-        if let Some(signed) = request.authority {
-            let (authority, statement) = self.verify_recovery(&signed)?;
-            let key = CaId(statement.key.owner.0);
-            let order = RecoveryOrder { authority, statement, plan, revoked };
-            self.ask_issuer(IssuerRequest::Recover(Box::new(order))).await?;
+        let signed = request.authority.map(|signed| self.verify_recovery(&signed)).transpose()?;
+        let (authority, statement) = signed.unzip();
+        let key = statement.as_ref().map(|statement| CaId(statement.key.owner.0));
+        let authority = authority.unwrap_or_else(|| CaKey::generate(&mut UnwrapErr(SysRng)));
+        let order = RecoveryOrder { authority, statement, plan, history_began, revoked };
+        self.ask_issuer(IssuerRequest::Recover(Box::new(order))).await?;
 
+        if let Some(key) = key {
             let silent = self.await_members(&hosts).await;
             if !silent.is_empty() {
                 notes.push(format!(
@@ -109,6 +120,25 @@ impl MembershipRequests {
         }
 
         Ok(Response::Membership(MembershipResponse::Recovery(RecoveryReport { hosts, notes })))
+    }
+
+    /// Refuses a rotation that members would ignore, because a thief has used up the successors of the key.
+    pub(super) async fn check_members_would_follow(&self) -> Result<(), ApiError> {
+        let Some(key) = self.member_state.certificate().map(|own| own.certificate.ca) else { return Ok(()) };
+        let view = self.gossip_view.view.load_full();
+        let asked = view.members.iter().filter(|member| member.state.is_reachable()).take(ROTATION_WITNESSES);
+        let answers = asked.map(|member| self.member_queries.ask::<Vec<CaId>>(member, &MemberQuery::ExhaustedKeys));
+
+        let own = self.member_state.authority.load().exhausted_keys.clone();
+        if !join_all(answers).await.into_iter().flatten().chain([own]).any(|keys| keys.contains(&key)) {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Code::Conflict,
+            "the key was not rotated",
+            "the members would not trust a new key, because copies of this one have begun too many rotations",
+            "if it may be stolen, run `overlayctl ca recover`; without a recovery key, rebuild the cluster",
+        ))
     }
 
     fn check_recoverable(&self) -> Result<(), ApiError> {
@@ -125,14 +155,16 @@ impl MembershipRequests {
         ))
     }
 
+    /// The hosts that have been members since a Unix time. If the history begins later, the inner error has its beginning.
+    async fn members_since(&self, since: u64) -> Result<Result<Vec<PastMember>, Option<u64>>, ApiError> {
+        self.director.call(|reply| DirectorRequest::Membership(MembershipChange::MembersSince(since, reply))).await
+    }
+
     /// Returns the plan, and the revoked hosts outside the history that `--keep` names, such as configured members.
     async fn plan_recovery(&self, request: &RecoverRequest) -> Result<(RecoveryPlan, Vec<HostId>), ApiError> {
         let what = "the authority was not recovered";
         let since = request.since.unix_ms() / 1000;
-        let members = self
-            .director
-            .call(|reply| DirectorRequest::Membership(MembershipChange::MembersSince(since, reply)))
-            .await?;
+        let members = self.members_since(since).await?;
         let members = members.map_err(|began| match began.map(timestamp).map(Timestamp::to_short_string) {
             Some(began) => ApiError::new(
                 Code::Conflict,

@@ -1,5 +1,6 @@
 //! Asking a peer on demand, for `doctor`: its UDP port, the data path, sizes and its clock, all within [`TOTAL_TIMEOUT`].
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,6 +69,14 @@ struct EchoTarget {
     carrier: CarrierProtocol,
 }
 
+/// The members whose clocks are compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClockSample {
+    /// Enough to judge this host's clock.
+    Few,
+    All,
+}
+
 /// Asks members and measures the paths to them.
 #[derive(Debug)]
 pub(crate) struct PeerProber {
@@ -130,29 +139,39 @@ impl PeerProber {
     }
 
     /// Asks reachable members for their clocks. Returns the name of each that answered, and how many seconds it is ahead.
-    pub(crate) async fn ask_clocks(&self) -> Vec<(String, i64)> {
+    pub(crate) async fn ask_clocks(&self, sample: ClockSample) -> Vec<(String, i64)> {
         let view = self.gossip_view.view.load_full();
-        let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(MAX_CLOCKS);
-        let mut waiting: Vec<(HostId, &str)> = reachable.map(|member| (member.host, member.name.as_str())).collect();
-        let mut offsets = Vec::new();
-        let Some(mut answers) = self.probe(waiting.iter().map(|(host, _)| *host).collect(), MemberProbe::Clock).await
-        else {
+        let count = if sample == ClockSample::All { usize::MAX } else { MAX_CLOCKS };
+        let reachable = || view.members.iter().filter(|member| member.state.is_reachable()).take(count);
+
+        let answers = self.ask_clocks_of(reachable().map(|member| member.host).collect()).await;
+        let mut offsets: Vec<_> =
+            reachable().filter_map(|member| Some((member.name.clone(), *answers.get(&member.host)?))).collect();
+        offsets.sort();
+        offsets
+    }
+
+    /// The same for these members, by their ids.
+    pub(crate) async fn ask_clocks_of(&self, mut waiting: BTreeSet<HostId>) -> BTreeMap<HostId, i64> {
+        let mut offsets = BTreeMap::new();
+        if waiting.is_empty() {
+            return offsets;
+        }
+        let Some(mut answers) = self.probe(waiting.iter().copied().collect(), MemberProbe::Clock).await else {
             return offsets;
         };
+
         let deadline = tokio::time::Instant::now() + LAST_TRY_TIMEOUT;
         while !waiting.is_empty() {
             let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.recv()).await else { break };
-            let (host, ahead) = match answer {
-                MemberAnswer::Clock { host, ahead_ms } => (host, Some(ahead_ms)),
-                MemberAnswer::NoClock { host } => (host, None),
-                MemberAnswer::Reached { .. } => continue,
-            };
-            if let Some(at) = waiting.iter().position(|(asked, _)| *asked == host) {
-                let (_, name) = waiting.swap_remove(at);
-                offsets.extend(ahead.map(|ahead| (name.to_owned(), seconds(ahead))));
+            match answer {
+                MemberAnswer::Clock { host, ahead_ms } if waiting.remove(&host) => {
+                    offsets.insert(host, seconds(ahead_ms));
+                }
+                MemberAnswer::NoClock { host } => _ = waiting.remove(&host),
+                MemberAnswer::Clock { .. } | MemberAnswer::Reached { .. } => {}
             }
         }
-        offsets.sort();
         offsets
     }
 
@@ -181,7 +200,7 @@ impl PeerProber {
     }
 
     async fn probe(&self, members: Vec<HostId>, probe: MemberProbe) -> Option<mpsc::Receiver<MemberAnswer>> {
-        let (listener, answers) = mpsc::channel(64);
+        let (listener, answers) = mpsc::channel(64 + members.len());
         self.director.changes.send(DirectorRequest::Ask(members, probe, listener)).await.ok().map(|()| answers)
     }
 

@@ -7,6 +7,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_director::HostKind;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::release::UPGRADE_STEP;
 
@@ -114,13 +115,16 @@ pub(crate) fn explain(
             why: format!("{why}; other members reach it, so the fault is on the path between these two hosts"),
             next: format!(
                 "look at the route and at filters that name one of the two addresses, here and on {name}: `traceroute -U -p {port} \
-                 ADDRESS`; where it has another address: `overlayctl peer set {name} endpoint=ADDRESS`"
+                 ADDRESS`; where it has another address: `overlayctl peer set {} endpoint=ADDRESS`",
+                ShellWord(&name)
             ),
             cause: NoPathCause::Path,
         };
     }
     let next = format!(
-        "`overlayctl doctor --peer {name}`; where it has another address now: `overlayctl peer set {name} endpoint=ADDRESS`"
+        "`overlayctl doctor --peer {}`; where it has another address now: `overlayctl peer set {} endpoint=ADDRESS`",
+        ShellWord(&name),
+        ShellWord(&name)
     );
     NoPath { why, next, cause: NoPathCause::Silence }
 }

@@ -6,6 +6,7 @@ use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{DownReason, MemberAuthority, MemberState, MemberView};
+use overlay_wire::ShellWord;
 use overlay_wire::release::OLDEST_RELEASE;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
@@ -111,7 +112,7 @@ pub(crate) fn of_member(
                 }
                 (kind, true) => format!("its own packets arrive: {kind} packets are lost on the path to it"),
             },
-            next: format!("run `overlayctl doctor --peer {}` on both hosts", member.name),
+            next: format!("run `overlayctl doctor --peer {}` on both hosts", ShellWord(&member.name)),
         });
     }
     if asked != Encapsulation::Wireguard
@@ -141,7 +142,7 @@ pub(crate) fn of_member(
             why: format!("{} is in use, as the configuration asks", status.encapsulation),
             next: format!(
                 "`overlayctl peer set {} encapsulation=wireguard` where the underlay is not yours alone",
-                member.name
+                ShellWord(&member.name)
             ),
         });
     }

@@ -3,6 +3,7 @@
 mod own_defaults;
 mod shadow;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -32,6 +33,7 @@ use crate::membership::MembershipState;
 use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::policy_notes::lost_protection;
+use crate::requests::traffic::assessment::shortfall;
 use crate::requests::writing::{AreaFuture, CommittedChange, DefinitionArea, DefinitionWriter};
 use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
@@ -42,8 +44,8 @@ use crate::state::settings::{DaemonSettings, check_service_addresses};
 const MIN_TRIAL_SECS: u32 = 5;
 /// The time after which a reachable host should have a revision.
 const SPREAD_TIME: Duration = Duration::from_secs(30);
-/// The longest that a change waits for this host's kernel.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The longest that a change waits for the hosts' kernels.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The poll interval of that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -298,6 +300,16 @@ impl ClusterPolicyRequests {
         }
     }
 
+    /// The other hosts that have come so far with the newest revision. Configured members take no part in the cluster's policy.
+    fn members_in(&self, state: PolicyHostState) -> BTreeSet<HostId> {
+        let hosts = self.policy_hosts(Instant::now());
+        let names: BTreeSet<&String> = hosts.iter().filter(|host| host.state == state).map(|host| &host.name).collect();
+
+        let view = self.gossip_view.view.load();
+        let certified = view.members.iter().filter(|member| member.authority.certificate().is_some());
+        certified.filter(|member| names.contains(&member.name)).map(|member| member.host).collect()
+    }
+
     fn policy_hosts(&self, now: Instant) -> Vec<PolicyHost> {
         let (state, heard, view) =
             (self.policy_state.state.load(), self.policy_state.member_statuses.load(), self.gossip_view.view.load());
@@ -437,13 +449,29 @@ impl DefinitionArea for ClusterPolicyRequests {
     fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async move {
             let deadline = Instant::now() + SETTLE_TIME;
-            while self.policy_state.state.load().tracker.status().is_none() {
-                if Instant::now() >= deadline {
-                    return Ok(vec!["the policy is not active here yet; see `overlayctl policy status`".to_owned()]);
-                }
+            let revision = stored::current(&self.writer.current()).map(|policy| policy.revision);
+            let own_status = || self.policy_state.state.load().tracker.status();
+            let is_judged_here = || own_status().is_some_and(|status| Some(status.revision) >= revision);
+            let is_settled = || is_judged_here() && self.members_in(PolicyHostState::Waiting).is_empty();
+            while !is_settled() && Instant::now() < deadline {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Ok(self.policy_problems().iter().map(|problem| format!("{}: {}", problem.what, problem.why)).collect())
+
+            // A host that has just gone down still counts as waiting.
+            let slow = self.writer.prober.ask_clocks_of(self.members_in(PolicyHostState::Waiting)).await;
+            let mut lacking = self.members_in(PolicyHostState::Refused);
+            lacking.extend(slow.into_keys());
+            if !is_judged_here() || self.policy_state.state.load().tracker.refusal().is_some() {
+                lacking.insert(self.host_info.id);
+            }
+
+            let mut notes: Vec<String> =
+                self.policy_problems().iter().map(|problem| format!("{}: {}", problem.what, problem.why)).collect();
+            let names = first_names(lacking.into_iter().map(|host| self.policy_author(host)));
+            if !names.is_empty() {
+                notes.push(shortfall(format!("the policy is not active on {names}; see `overlayctl policy status`")));
+            }
+            Ok(notes)
         })
     }
 
@@ -453,7 +481,9 @@ impl DefinitionArea for ClusterPolicyRequests {
 
     fn export_notes(&self, current: &Definitions, _now_ms: u64) -> Vec<String> {
         let error = stored::current(current).and_then(|policy| PolicyDocument::parse(&policy.text).err());
-        Vec::from_iter(error.map(|error| format!("the policy is left out, because {error}")))
+        let unreadable = error.map(|error| format!("the policy is left out, because {error}"));
+        let shadow = stored::shadow(current).map(|_| "the shadow policy is left out".to_owned());
+        unreadable.into_iter().chain(shadow).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The consequences of a new policy that its author may not expect.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use overlay_control::first_names;
 use overlay_dataplane::PolicyWarning;
@@ -36,18 +36,28 @@ pub(crate) fn unknown_projects(policy: &PolicySet, identities: &AddressLabels) -
         .collect()
 }
 
-/// Warns of labels that look like another selector with `=` for `:`, and that nothing has.
+/// Warns of labels that nothing has, and that look like another selector with `=` for `:`, or like a known label in another case.
 pub(crate) fn mistyped_selectors(policy: &PolicySet, identities: &AddressLabels) -> Vec<String> {
     let ends = (1..).zip(&policy.rules).flat_map(|(number, rule)| [(number, &rule.from), (number, &rule.to)]);
 
+    let known: HashSet<_> = identities.known().flat_map(|(_, labels)| labels.iter()).collect();
+    let folded = |key: &str, value: &str| format!("{key}={value}").to_lowercase();
+    let by_folded: HashMap<_, _> = known.iter().map(|label| (folded(label.0, label.1), label)).collect();
+
     let mut notes = Vec::new();
     for (number, end) in ends {
-        if let Selector::Label { key, value } = end
-            && ["host", "net", "service", "device", "project"].contains(&key.as_str())
-            && !identities.known().any(|(_, labels)| labels.iter().any(|(known, _)| known == key))
+        let Selector::Label { key, value } = end else { continue };
+        if ["host", "net", "service", "device", "project"].contains(&key.as_str())
+            && !known.iter().any(|(known, _)| *known == key)
         {
             notes.push(format!(
                 "rule {number}: nothing has a label `{key}`; if you mean the selector, write `{key}:{value}`"
+            ));
+        } else if !known.contains(&(key, value))
+            && let Some((known_key, known_value)) = by_folded.get(&folded(key, value))
+        {
+            notes.push(format!(
+                "rule {number}: nothing has `{end}`; case matters, so it misses `{known_key}={known_value}`"
             ));
         }
     }

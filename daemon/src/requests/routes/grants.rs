@@ -16,6 +16,7 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::membership::{GrantRefusal, GrantTable, TakenRanges, grants_after};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::rib::{ClaimRefusal, RouteClaim};
+use overlay_wire::ShellWord;
 use overlay_wire::membership::{Certificate, GrantAction, MemberRights, RegrantRequest};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
@@ -259,7 +260,7 @@ pub(crate) fn grant_for(claim: &RouteClaim) -> Option<String> {
 }
 
 fn grant_command(prefix: Prefix, member: &str) -> String {
-    format!("overlayctl route grant {prefix} {member}")
+    format!("overlayctl route grant {prefix} {}", ShellWord(&member))
 }
 
 fn refused(prefix: Prefix, name: &str, action: GrantAction, why: &GrantRefusal) -> ApiError {
@@ -270,12 +271,14 @@ fn refused(prefix: Prefix, name: &str, action: GrantAction, why: &GrantRefusal) 
         GrantRefusal::Held { prefix, member } => (
             Code::Conflict,
             format!(
-                "for a second gateway, grant {prefix} itself; otherwise end that grant first: `overlayctl route revoke {prefix} {member}`"
+                "for a second gateway, grant {prefix} itself; otherwise end that grant first: `overlayctl route revoke {prefix} {}`",
+                ShellWord(&member)
             ),
         ),
-        GrantRefusal::Partly(whole) => {
-            (Code::Conflict, format!("run `overlayctl route revoke {whole} {name}`, then grant what should stay"))
-        }
+        GrantRefusal::Partly(whole) => (
+            Code::Conflict,
+            format!("run `overlayctl route revoke {whole} {}`, then grant what should stay", ShellWord(&name)),
+        ),
         GrantRefusal::Full => (Code::Conflict, "grant one wider prefix that covers several of its networks".to_owned()),
     };
     let what = match action {

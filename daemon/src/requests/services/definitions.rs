@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{BaseVersion, ChangeSet, DefinitionChange, Done, Response};
 use overlay_control::{ApiError, first_names};
+use overlay_definitions::trial::possible_texts;
 use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
@@ -42,7 +43,7 @@ impl ServiceDefinitions {
     pub(super) async fn remove(&self, name: &str) -> Result<Response, ApiError> {
         let keys = [DefinitionKind::SERVICE, DefinitionKind::PUBLIC_ADDRESS].map(|kind| DefinitionId::new(kind, name));
         let current = self.writer.current();
-        let is_known = keys.iter().any(|key| current.text(key, unix_ms()).is_some());
+        let is_known = keys.iter().any(|key| possible_texts(&current, key, unix_ms()).next().is_some());
 
         // The writer first fetches any versions that this host lacks.
         if is_known || self.writer.has_right() {
@@ -102,6 +103,12 @@ impl DefinitionArea for ServiceDefinitions {
         if !names.is_empty() {
             notes.push(format!("services from a host's overlayd.toml are left out: {names}"));
         }
+
+        let watched = self.service_state.catalogue.load();
+        let instances = watched.catalogue.services.values().flat_map(|service| &service.members);
+        let external = instances.filter(|member| member.instance.external);
+        let names = first_names(external.map(|member| format!("{} on {}", member.instance.id, member.node)));
+        notes.extend((!names.is_empty()).then(|| format!("these external instances are left out: {names}")));
         notes
     }
 }

@@ -9,6 +9,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Backend, Frontend, FrontendClients, NatContext};
 use overlay_plumbing::tables::external_ports::ExternalPortTarget;
 use overlay_routing::ownership::PrefixOwner;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
@@ -151,7 +152,7 @@ impl PacketTracer {
         });
         let (Some(choice), Some(found)) = (&choice, found) else {
             let text = format!("{service} has no instance that takes connections");
-            let permit = format!("`overlayctl service show {service}` says what its instances lack");
+            let permit = format!("`overlayctl service show {}` says what its instances lack", ShellWord(&service));
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));
         };
         let (id, address, algorithm) = (&found.id, found.address, &choice.algorithm);
@@ -303,8 +304,10 @@ fn endpoint_for(
 fn endpoint_advice(service: &str) -> String {
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     format!(
-        "a ready pod that the Service selects, on this node if its traffic policy is Local: `kubectl -n {namespace} \
-         describe service {name}`"
+        "a ready pod that the Service selects, on this node if its traffic policy is Local: `kubectl -n {} \
+         describe service {}`",
+        ShellWord(&namespace),
+        ShellWord(&name)
     )
 }
 

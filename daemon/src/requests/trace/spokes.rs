@@ -6,6 +6,7 @@ use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowTuple, OwnerLocation, PacketTables};
 use overlay_routing::ownership::PrefixOwner;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
@@ -88,7 +89,7 @@ impl PacketTracer {
 
         let config = self.settings.config.load();
         let host = &config.node.name;
-        let grant = |prefix: &Prefix| format!("`overlayctl route grant {prefix} {host}`");
+        let grant = |prefix: &Prefix| format!("`overlayctl route grant {prefix} {}`", ShellWord(&host));
         let mut announced = config.node.announce.iter().filter(|prefix| !prefix.is_default_route());
         Some(match announced.find(|prefix| prefix.covers(&claim.prefix)) {
             Some(prefix) => format!("{}; `overlayctl route why {prefix}` shows who refuses it", grant(prefix)),
@@ -118,7 +119,7 @@ impl PacketTracer {
             (_, Some(DecidedBy::Default(DefaultReason::DeviceExpired))) => {
                 let mut devices = [src, dst].into_iter().filter_map(|end| tables.policy.devices().get(&end));
                 let name = &devices.find(|device| device.is_expired)?.name;
-                Some(format!("a later expiry: `overlayctl device set {name} --expires 30d`"))
+                Some(format!("a later expiry: `overlayctl device set {} --expires 30d`", ShellWord(&name)))
             }
             (_, Some(DecidedBy::Default(DefaultReason::DeviceUnknownToProxy))) => {
                 Some("a few seconds' wait, or a running proxy: `overlayctl proxy list`".to_owned())

@@ -2,6 +2,7 @@
 //!
 //! A request that wants this runs inside [`ExposureAssessor::run`]. Whichever handler it reaches, its reviewed edits pass [`assess_change`]
 //! on their way to the store. The survey then runs as a task of its own, and only a refusal of openings waits for it.
+//! The answer also carries the request's *shortfalls*: the places where its change is stored, but has not become active.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use overlay_control::api::{AssessedResponse, ExposureChange, Response};
 use overlay_control::{ApiError, Code};
 use overlay_director::exposure::{self, ExposureContext, ReviewedChange};
-use overlay_routing::definitions::Definitions;
+use overlay_routing::definitions::{DefinitionEdit, Definitions};
 use overlay_wire::policy::PolicySet;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -53,6 +54,25 @@ struct ChangeAssessment {
     assessor: Arc<ExposureAssessor>,
     purpose: SurveyPurpose,
     surveys: Mutex<Vec<JoinHandle<ExposureChange>>>,
+    shortfalls: Mutex<Vec<String>>,
+}
+
+/// Marks a note as a shortfall of the current request, and returns it.
+pub(crate) fn shortfall(note: String) -> String {
+    // Plugins and the daemon's own tasks only get the note.
+    let _ = ASSESSMENT.try_with(|assessment| assessment.shortfalls.lock().push(note.clone()));
+    note
+}
+
+/// Whether edits close an entry point and open none. The future may run in another task, and surveys only when it is awaited.
+pub(crate) fn only_closes(current: Definitions, edits: Vec<DefinitionEdit>) -> impl Future<Output = bool> {
+    let assessor = ASSESSMENT.try_with(|assessment| Arc::clone(&assessment.assessor));
+    async move {
+        let Ok(assessor) = assessor else { return false };
+        let context = ExposureContext { definitions: current, ..assessor.exposure_reader.exposure_context() };
+        let change = assessor.survey(context, ReviewedChange::Edits(edits), SurveyPurpose::Inform).await;
+        change.opened.is_empty() && !change.closed.is_empty()
+    }
 }
 
 /// Begins to assess a change that was made from these definitions, if the current request wants that.
@@ -104,7 +124,12 @@ impl ExposureAssessor {
         purpose: SurveyPurpose,
         handling: impl Future<Output = Result<Response, ApiError>>,
     ) -> Result<Response, ApiError> {
-        let assessment = Arc::new(ChangeAssessment { assessor: Arc::clone(self), purpose, surveys: Mutex::default() });
+        let assessment = Arc::new(ChangeAssessment {
+            assessor: Arc::clone(self),
+            purpose,
+            surveys: Mutex::default(),
+            shortfalls: Mutex::default(),
+        });
         let response = ASSESSMENT.scope(Arc::clone(&assessment), handling).await?;
 
         let mut exposure = ExposureChange::default();
@@ -119,7 +144,8 @@ impl ExposureAssessor {
             exposure.closed.extend(change.closed);
             exposure.doubts.extend(change.doubts);
         }
-        Ok(Response::Assessed(Box::new(AssessedResponse { response, exposure })))
+        let shortfalls = std::mem::take(&mut *assessment.shortfalls.lock());
+        Ok(Response::Assessed(Box::new(AssessedResponse { response, exposure, shortfalls })))
     }
 
     async fn survey(

@@ -61,6 +61,8 @@ const TRIES: usize = 2;
 /// The most members that are asked at once for what they have open, and the longest report of one.
 const REPORTS_AT_ONCE: usize = 32;
 const MAX_REPORT_BYTES: usize = 4 << 20;
+/// The time in which a member can read the longest report at its rate.
+const REPORT_READING_TIME: Duration = Duration::from_secs(60);
 /// The characters of a check's output that other hosts get.
 const MAX_OUTPUT: usize = 200;
 const ANSWER_CACHE_TIME: Duration = Duration::from_secs(2);
@@ -82,6 +84,8 @@ pub(crate) enum MemberQuery {
     AcceptAuthority(AuthorityChunk),
     /// An issuer demotes it. The answer is a `Result` with the free blocks of its slice.
     ResignAuthority,
+    /// The answer has the ids of the authority's keys whose rotation this host would not follow.
+    ExhaustedKeys,
 }
 
 #[derive(Debug)]
@@ -97,6 +101,8 @@ pub(crate) struct MemberQueries {
     pub(crate) pacer: QueryPacer,
     pub(crate) outputs: AnswerCache<CheckOutputs>,
     pub(crate) counters: AnswerCache<SiteCounters>,
+    /// This host's report, as each member has last begun to read it.
+    pub(crate) reports_being_read: Mutex<HashMap<HostId, (Instant, Arc<str>)>>,
 }
 
 /// The latest answers to a query that every local user can ask. The lock keeps one such query in flight at most.
@@ -268,13 +274,32 @@ impl MemberQueries {
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
                 MemberQuery::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
-                MemberQuery::Exposure(offset) => report_answer(this.exposure_reader.report_text().await, offset),
+                MemberQuery::ExhaustedKeys => {
+                    deflated(&Ok::<_, ()>(&this.member_state.authority.load().exhausted_keys), Compression::none())
+                }
+                MemberQuery::Exposure(offset) => report_answer(this.report_for(host, offset).await, offset),
                 MemberQuery::SiteCounters => counters_answer(this.own_site_counters()),
                 MemberQuery::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
                 }
             }
         }))
+    }
+
+    /// The report of which a member reads a page. Its later pages come from the text of its first.
+    async fn report_for(&self, reader: HostId, offset: usize) -> Result<Arc<str>, String> {
+        let known = {
+            let mut reports = self.reports_being_read.lock();
+            reports.retain(|_, (made, _)| made.elapsed() < REPORT_READING_TIME);
+            reports.get(&reader).filter(|_| offset > 0).map(|(_, text)| Arc::clone(text))
+        };
+        if let Some(text) = known {
+            return Ok(text);
+        }
+
+        let text: Arc<str> = self.exposure_reader.report_text().await?.into();
+        self.reports_being_read.lock().insert(reader, (Instant::now(), Arc::clone(&text)));
+        Ok(text)
     }
 
     /// A deflated answer with up to `max_bytes` bytes of JSON, or as many as fit. It is made on a blocking thread.
@@ -339,7 +364,7 @@ impl MemberQueries {
 }
 
 /// A deflated answer with as much of a report as fits.
-fn report_answer(text: Result<String, String>, offset: usize) -> Vec<u8> {
+fn report_answer(text: Result<Arc<str>, String>, offset: usize) -> Vec<u8> {
     let mut max_bytes = LARGE_JSON_BYTES / 2;
     loop {
         let answer = deflated(&text.as_ref().map(|text| ReportPage::of(text, offset, max_bytes)), Compression::new(3));

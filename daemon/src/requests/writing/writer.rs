@@ -1,8 +1,7 @@
 //! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' acknowledgements.
 //!
 //! A change is on this host's disk before it is active anywhere. So whatever a command has acknowledged outlasts a crash.
-//! The exception is a change of only the policy or grants, or the removal of a device: it may be needed to stop an attack,
-//! so a full disk only causes a note.
+//! The exception is a change that closes something: it may be needed to stop an attack, so a full disk only causes a note.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::time::Duration;
 
 use overlay_control::api::{BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, PruneRequest};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, check_pruning, no_right, refusal};
+use overlay_definitions::proposal::{Proposal, ProposalReview, are_urgent, base_of, check_pruning, no_right, refusal};
 use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict};
 use overlay_director::exposure::ReviewedChange;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
@@ -19,13 +18,14 @@ use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::area::DefinitionArea;
-use super::clock_skew::{check_clocks, depends_on_clock};
+use super::clock_skew::check_clocks;
+use super::delivery::await_delivery;
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::peers::ask::PeerProber;
-use crate::requests::traffic::assessment::assess_change;
+use crate::requests::traffic::assessment::{assess_change, only_closes};
 use crate::state::definitions::DefinitionState;
 
 const UNCHANGED: &str = "nothing was changed";
@@ -257,14 +257,14 @@ impl DefinitionWriter {
 
         let changing = edits.iter().filter(|edit| !trial::is_repetition(&current, edit, unix_ms()));
         let changed: Vec<DefinitionId> = changing.map(|edit| edit.key().clone()).collect();
-        if edits.iter().any(depends_on_clock) {
-            check_clocks(&self.prober.ask_clocks().await)
-                .map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
-        }
+        check_clocks(&self.prober, &edits).await?;
 
         // A request that is abandoned must not stop between the disk and the store.
-        let storing = tokio::spawn(store(Arc::clone(&self.definitions), lock, edits));
-        let (entries, delivery_notes) = storing.await.map_err(|_| ended("writer of definitions"))??;
+        let is_urgent = may_stop_an_attack(&current, &edits);
+        let storing = tokio::spawn(store(Arc::clone(&self.definitions), lock, edits, is_urgent));
+        let (lock, entries, mut delivery_notes) = storing.await.map_err(|_| ended("writer of definitions"))??;
+        delivery_notes.extend(await_delivery(&self.director, &self.prober).await?);
+        drop(lock);
 
         // A version that repeats a lapsed trial is the acceptance of a loss.
         let mut tried = entries.iter().filter(|entry| !entry.version().is_dismissed);
@@ -305,12 +305,13 @@ impl DefinitionWriter {
     }
 }
 
-/// Signs, saves and commits edits. Returns their versions, and notes about the members that have not saved them.
+/// Signs, saves and commits edits. Returns their versions, and a note if only `is_urgent` has let them pass a failing disk.
 async fn store(
     state: Arc<DefinitionState>,
     lock: WriteLockGuard,
     edits: Vec<DefinitionEdit>,
-) -> Result<(Vec<Arc<DefinitionEntry>>, Vec<String>), ApiError> {
+    is_urgent: impl Future<Output = bool>,
+) -> Result<(WriteLockGuard, Vec<Arc<DefinitionEntry>>, Vec<String>), ApiError> {
     let director = &lock.director;
     let file = state.lock_file().await;
     let signed = director.call(|done| DirectorRequest::Definitions(StoreRequest::Sign(edits, done))).await?;
@@ -324,44 +325,43 @@ async fn store(
     let mut notes = Vec::new();
     let file = match saved {
         Ok(file) => Some(file),
-        Err(error) if entries.iter().all(|entry| may_stop_an_attack(entry)) => {
+        Err(error) => {
+            if !is_urgent.await {
+                return Err(error);
+            }
             notes.push(format!("this host could not save the change, and would restart without it: {}", error.why));
             None
         }
-        Err(error) => return Err(error),
     };
 
     director.call(|done| DirectorRequest::Definitions(StoreRequest::Commit(entries.clone(), done))).await?;
     drop(file);
-    notes.extend(director.call(|done| DirectorRequest::Definitions(StoreRequest::AwaitReceipts(done))).await?);
-    Ok((entries, notes))
+    Ok((lock, entries, notes))
 }
 
-fn may_stop_an_attack(entry: &DefinitionEntry) -> bool {
-    match entry.key().kind {
-        DefinitionKind::DEVICE => entry.version().content.text.is_none(),
-        kind => matches!(kind, DefinitionKind::POLICY | DefinitionKind::GRANT),
+/// Whether edits are urgent by their kind, or only close entry points.
+fn may_stop_an_attack(current: &Definitions, edits: &[DefinitionEdit]) -> impl Future<Output = bool> + use<> {
+    let surveyed = (!are_urgent(edits)).then(|| only_closes(current.clone(), edits.to_vec()));
+    async move {
+        match surveyed {
+            Some(only_closes) => only_closes.await,
+            None => true,
+        }
     }
 }
 
-/// Makes a pruning trial remove the definitions that only another trial has removed. Otherwise they would return when that one lapses.
+/// Makes a pruning request remove the definitions that only a trial has removed so far.
 fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request: &mut PruneRequest) {
-    if request.changes.trial_ms.is_none() {
-        return;
-    }
-
     let now_ms = unix_ms();
+    let is_removal = |entry: &DefinitionEntry| {
+        let area = areas.iter().find(|area| area.kinds().contains(&entry.key().kind));
+        area.is_some_and(|area| area.plain_text(entry, now_ms).is_none())
+    };
+
     let named: BTreeSet<DefinitionId> = request.changes.changes.iter().map(|change| change.key.clone()).collect();
-    for area in areas {
-        let pruned = area.kinds().iter().filter(|kind| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(kind)));
-        for entry in pruned.flat_map(|kind| current.of_kind(*kind)).filter(|entry| entry.is_running(now_ms)) {
-            if !named.contains(entry.key()) && area.plain_text(entry, now_ms).is_none() {
-                request.changes.changes.push(DefinitionChange {
-                    key: entry.key().clone(),
-                    base: BaseVersion::Any,
-                    text: None,
-                });
-            }
+    for key in trial::removed_on_trial(current, is_removal, now_ms) {
+        if !named.contains(key) && request.kinds.as_ref().is_none_or(|kinds| kinds.contains(&key.kind)) {
+            request.changes.changes.push(DefinitionChange { key: key.clone(), base: BaseVersion::Any, text: None });
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The statuses of GatewayClasses, Gateways and ListenerSets.
 
 use overlay_routes::kubernetes::ObjectKey;
+use overlay_wire::ShellWord;
 
 use super::conditions::ConditionsBuilder;
 use super::rollout::{ObjectRollout, ProxyDelivery};
@@ -176,7 +177,9 @@ fn blocker(state: &ControllerState, verdict: &ListenersVerdict, delivery: ProxyD
         return Some(ConditionFault::new(ConditionReason::NoResources, why));
     }
 
-    let see = |kind| format!("see `kubectl -n {} describe {kind} {}`", proxies.namespace, proxies.name);
+    let see = |kind| {
+        format!("see `kubectl -n {} describe {kind} {}`", ShellWord(&proxies.namespace), ShellWord(&proxies.name))
+    };
     let assigned = addresses::of(&state.objects, proxies);
     for requested in requested_addresses(state, proxies) {
         if !assigned.iter().any(|address| address.ip.as_ref() == Some(requested)) {

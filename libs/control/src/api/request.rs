@@ -423,6 +423,9 @@ pub struct AssessedResponse {
     pub response: Response,
     /// The effect.
     pub exposure: ExposureChange,
+    /// The notes of the response that say where the change has not become active, although that host can be reached.
+    #[serde(default)]
+    pub shortfalls: Vec<String>,
 }
 
 /// A plain request accepts any response.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use overlay_config::invisible_character;
 use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
 use serde_json::Value;
@@ -259,9 +260,13 @@ impl TreeBuilder<'_> {
         let mut by_line = BTreeMap::new();
         for error in errors {
             let line = error.span().map(|span| self.line_at(span.start));
-            by_line
-                .entry(line)
-                .or_insert_with(|| ClusterFileError { line, fault: ValidationError::new("", error.message()) });
+            by_line.entry(line).or_insert_with(|| {
+                let invisible = error.span().and_then(|span| invisible_character(self.text, span.start));
+                ClusterFileError {
+                    line,
+                    fault: ValidationError::new("", invisible.as_deref().unwrap_or(error.message())),
+                }
+            });
         }
         by_line.into_values().collect()
     }

@@ -18,7 +18,7 @@ const MAX_LISTED: usize = 5;
 /// The time in which endorsements and transfers normally finish.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// Returns the notes about the members that have not saved a change.
+/// Returns the notes about the members that were not reached by a change, or could not save it.
 pub fn delivery_notes(
     deliveries: &BTreeMap<HostId, DeliveryOutcome>,
     name_of: impl Fn(HostId) -> String,
@@ -39,9 +39,6 @@ pub fn delivery_notes(
     }
     if let Some(hosts) = hosts_with(DeliveryOutcome::Confirmed(OfferAck::Unsaved)) {
         notes.push(format!("{hosts} could not save the change, and would restart without it; check the disk there"));
-    }
-    if let Some(hosts) = hosts_with(DeliveryOutcome::Confirmed(OfferAck::Refused)) {
-        notes.push(format!("{hosts} did not accept all definitions; run `overlayctl status` there"));
     }
     notes
 }

@@ -18,7 +18,9 @@ use overlay_wire::service::{SpecError, is_service_name};
 use super::may_assign;
 use super::plain::{DeviceHosts, parse_expiry};
 use crate::definitions::{Proposal, ProposalReview};
+use overlay_definitions::bans::is_banned;
 use overlay_definitions::stored::{StoredText as _, malformed};
+use overlay_wire::ShellWord;
 
 /// The most devices of a cluster. Each is a peer of its host, and a host is built for as many members.
 const MAX_DEVICES: usize = 1024;
@@ -103,6 +105,10 @@ impl<'a> DeviceReviewer<'a> {
         let Proposal { current, now_ms, .. } = self.proposal;
         let before = self.devices.get(key);
 
+        if is_banned(current, &device.public_key) {
+            let why = "`device rm` has banned this key for good, so leave the device out or give it another".to_owned();
+            return Err(SpecError { field: "public_key", why });
+        }
         if before == Some(&device) {
             // The stored text may have settings of a later release.
             self.review.edits.extend(self.proposal.edit(key, current.text(key, *now_ms).map(str::to_owned)));
@@ -120,7 +126,7 @@ impl<'a> DeviceReviewer<'a> {
                     return Err(error);
                 }
 
-                let next = format!("run `overlayctl device add {}` there, and export again", key.name);
+                let next = format!("run `overlayctl device add {}` there, and export again", ShellWord(&key.name));
                 self.review.notes.push(format!("{key} is skipped, because {}; {next}", error.why));
                 return Ok(());
             }
@@ -128,7 +134,7 @@ impl<'a> DeviceReviewer<'a> {
         }
 
         if has_moved {
-            let show = format!("`overlayctl device show {}` on its host has the new values", key.name);
+            let show = format!("`overlayctl device show {}` on its host has the new values", ShellWord(&key.name));
             self.review.notes.push(format!("the file of {key} no longer fits; {show}"));
         }
         if device.is_expired(*now_ms) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_control::api::{EntryPoint, EntryPointKind, ExposureChange, Openness};
 use overlay_control::first_names;
 use overlay_definitions::stored::StoredText;
-use overlay_routing::definitions::{DefinitionEdit, Definitions, TrialVerdict};
+use overlay_routing::definitions::{DefinitionEdit, Definitions, TrialVerdict, has_trial};
 use overlay_routing::policy::{PolicyTracker, read_rules, stored};
 use overlay_wire::definition::{DefinitionId, DefinitionKind, VersionAuthor};
 use overlay_wire::device::DeviceSpec;
@@ -76,6 +76,16 @@ impl ReviewedChange {
         changed.map(|key| format!("containers can claim names under {} later", key.name)).collect()
     }
 
+    /// Whether it replaces a running trial by a permanent version.
+    fn ends_trial(&self, context: &ExposureContext) -> bool {
+        let Self::Edits(edits) = self else { return false };
+        edits.iter().any(|edit| {
+            let is_tried =
+                context.definitions.current(edit.key()).is_some_and(|entry| entry.is_running(context.now_ms));
+            is_tried && matches!(edit, DefinitionEdit::Write { key, content, .. } if !has_trial(key, content))
+        })
+    }
+
     fn changes(&self, kinds: &[DefinitionKind]) -> bool {
         self.keys().any(|key| kinds.contains(&key.kind))
     }
@@ -92,38 +102,80 @@ impl ReviewedChange {
     }
 }
 
+/// The inputs for planning the sites of a state.
+type SitePlanning = (SitePlanner, SiteInputs, GossipInputs);
+
+/// The parts of the cluster that a change can alter, on one side of a comparison.
+struct ComparedState {
+    definitions: Definitions,
+    policy: Arc<PolicySet>,
+    devices: Arc<KnownDevices>,
+}
+
+impl ComparedState {
+    fn of(context: &ExposureContext, candidate: &ReviewedChange, definitions: Definitions) -> Result<Self, String> {
+        let policy = policy_after(context, candidate, &definitions).ok_or("this release cannot read the new policy")?;
+        Ok(Self { policy, devices: devices_after(context, candidate, &definitions), definitions })
+    }
+
+    fn with_plan<'a>(&'a self, plan: &'a SitesPlan) -> ClusterVariant<'a> {
+        ClusterVariant { definitions: &self.definitions, policy: &self.policy, devices: &self.devices, plan }
+    }
+}
+
 /// Compares the cluster as it is now with the cluster after a change. `planning` is for a candidate that [needs it](ReviewedChange::needs_planner).
 #[must_use]
 pub fn assess(
     context: &ExposureContext,
     reports: &ExposureReports,
     candidate: &ReviewedChange,
-    planning: Option<(SitePlanner, SiteInputs, GossipInputs)>,
+    planning: Option<SitePlanning>,
 ) -> ExposureChange {
-    let doubt = |why: String| ExposureChange { doubts: vec![why], ..ExposureChange::default() };
-    let definitions = match definitions_after(context, candidate) {
-        Ok(definitions) => definitions,
-        Err(why) => return doubt(why),
-    };
-    let Some(policy) = policy_after(context, candidate, &definitions) else {
-        return doubt("this release cannot read the new policy".to_owned());
-    };
-    let devices = devices_after(context, candidate, &definitions);
-    let plan_before_and_after = planning.map(|planning| plan_before_and_after(planning, context, &definitions));
-    let [plan_before, plan_after] =
-        plan_before_and_after.as_ref().map_or([&*context.plan; 2], <[SitesPlan; 2]>::each_ref);
+    try_assess(context, reports, candidate, planning)
+        .unwrap_or_else(|why| ExposureChange { doubts: vec![why], ..ExposureChange::default() })
+}
 
-    let active_state = ClusterVariant {
-        definitions: &context.definitions,
-        policy: &context.policy,
-        devices: &context.host.view.devices,
-        plan: plan_before,
+fn try_assess(
+    context: &ExposureContext,
+    reports: &ExposureReports,
+    candidate: &ReviewedChange,
+    mut planning: Option<SitePlanning>,
+) -> Result<ExposureChange, String> {
+    let active = ComparedState {
+        definitions: context.definitions.clone(),
+        policy: Arc::clone(&context.policy),
+        devices: Arc::clone(&context.host.view.devices),
     };
-    let proposed = ClusterVariant { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
-    let before = ClusterModel::new(context, reports, active_state);
-    let after = ClusterModel::new(context, reports, proposed);
+    let proposed = ComparedState::of(context, candidate, definitions_after(context, candidate)?)?;
+    let mut change = compare(context, reports, candidate, [&active, &proposed], planning.as_mut());
 
-    let has_new_policy = policy != context.policy;
+    // A permanent change also opens whatever the trial that it ends would have closed again.
+    if candidate.ends_trial(context) {
+        let lasting = |mut definitions: Definitions| {
+            definitions.lapse_trials(u64::MAX);
+            ComparedState::of(context, candidate, definitions)
+        };
+        let (before, after) = (lasting(active.definitions)?, lasting(proposed.definitions)?);
+        let mut kept_open = compare(context, reports, candidate, [&before, &after], planning.as_mut()).opened;
+        kept_open.retain(|entry_point| !change.opened.contains(entry_point));
+        change.opened.extend(kept_open);
+    }
+    Ok(change)
+}
+
+fn compare(
+    context: &ExposureContext,
+    reports: &ExposureReports,
+    candidate: &ReviewedChange,
+    [old, new]: [&ComparedState; 2],
+    planning: Option<&mut SitePlanning>,
+) -> ExposureChange {
+    let plans = planning.map(|planning| plan_both(planning, [&old.definitions, &new.definitions], context.now_ms));
+    let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[SitesPlan; 2]>::each_ref);
+    let before = ClusterModel::new(context, reports, old.with_plan(plan_before));
+    let after = ClusterModel::new(context, reports, new.with_plan(plan_after));
+
+    let has_new_policy = new.policy != old.policy;
     let entry_points = |survey: &ExposureSurvey<'_>| {
         let mut entry_points =
             [survey.public_entry_points(), survey.site_entry_points(), new_grants(survey, candidate)].concat();
@@ -139,12 +191,12 @@ pub fn assess(
     let opening = ExposureSurvey::of(&after).with_baseline(&before);
     let (opened, closed) = (entry_points(&opening), entry_points(&ExposureSurvey::of(&before).with_baseline(&after)));
 
-    let mut doubts = internal_network_doubts(context, candidate, &definitions);
+    let mut doubts = internal_network_doubts(context, candidate, &new.definitions);
     if has_new_policy {
         doubts
             .extend(opening.lacks_labels.get().then(|| "the labels of some containers are not known here".to_owned()));
         // The change does not wait for the reports, so a host may already have the new policy.
-        let evaluated = [fingerprint(&context.policy), fingerprint(&policy)];
+        let evaluated = [fingerprint(&context.policy), fingerprint(&new.policy)];
         doubts.extend(accuracy_notes(&context.host.config.node.name, &evaluated, reports));
 
         let mut hosts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -201,14 +253,11 @@ fn devices_after(
 }
 
 /// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
-fn plan_before_and_after(
-    (mut planner, inputs, mut gossip_inputs): (SitePlanner, SiteInputs, GossipInputs),
-    context: &ExposureContext,
-    after: &Definitions,
-) -> [SitesPlan; 2] {
-    [&context.definitions, after].map(|definitions| {
+fn plan_both(planning: &mut SitePlanning, states: [&Definitions; 2], now_ms: u64) -> [SitesPlan; 2] {
+    let (planner, inputs, gossip_inputs) = planning;
+    states.map(|definitions| {
         gossip_inputs.definitions = definitions.clone();
-        planner.plan(&inputs, &gossip_inputs, context.now_ms).plan
+        planner.plan(inputs, gossip_inputs, now_ms).plan
     })
 }
 

@@ -15,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, MeshService, MeshServiceInfo, PoolInstance, PoolShares, Problem};
+use overlay_wire::ShellWord;
 
 pub use self::job::{MeshPlanJob, PlannedMesh};
 pub(crate) use self::meshed_ports::MeshedPorts;
@@ -166,7 +167,8 @@ fn guard_problem((service, why): (String, String)) -> Problem {
         what: format!("the instances of {service} answer clients that its rules refuse"),
         why,
         next: format!(
-            "guard it in the policy, and then run `overlayctl service set {service}` with `--unset KEY` for each key"
+            "guard it in the policy, and then run `overlayctl service set {}` with `--unset KEY` for each key",
+            ShellWord(&service)
         ),
     }
 }

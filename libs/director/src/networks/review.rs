@@ -7,6 +7,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::DefinitionEdit;
 use overlay_routing::networks::{ClusterNetworks, NetworkClaim};
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
@@ -164,7 +165,7 @@ impl NetworkReviewer<'_> {
         let mut refuse = |field: &str| {
             let what = format!("the {field} of {key} cannot change");
             let why = format!("running containers keep their links and addresses, and it has addresses on {users}");
-            let next = format!("remove its containers there, and run `overlayctl network rm {}`", key.name);
+            let next = format!("remove its containers there, and run `overlayctl network rm {}`", ShellWord(&key.name));
             self.review.refuse(key, Some(field), ApiError::new(Code::Conflict, what, why, next));
         };
         if requested.mode != active.mode {

@@ -23,6 +23,7 @@ use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_routing::ownership::PrefixOwner;
 use overlay_routing::peering::{KeyOwners, PlainNegotiation, PlainRules, UnderlayInfo};
 use overlay_routing::rib::Rib;
+use overlay_wire::ShellWord;
 use overlay_wire::device::{DEVICE_MTU, DeviceSpec};
 use overlay_wire::gossip::PlainStatus;
 use overlay_wire::gossip::body::{FEATURE_AES, FEATURE_UNFINISHED_UDP};
@@ -303,7 +304,8 @@ impl RouteBuilder<'_> {
         if state.refused_key.replace(*public_key) != Some(*public_key) {
             let cause = format!(
                 "it and {owner} claim the same WireGuard key; {owner} takes precedence, so there is no tunnel with this \
-                 one. If {owner} is permanently gone: overlayctl node rm {owner}"
+                 one. If {owner} is permanently gone: overlayctl node rm {}",
+                ShellWord(&owner)
             );
             self.out.warn("key-refused", Some(&peer.name), cause);
         }

@@ -7,10 +7,12 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::definition::{key_named, refusal};
 use overlay_definitions::http::HttpDefinition;
 use overlay_definitions::imported;
+use overlay_definitions::trial::possible_texts;
 use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::{ProxyDefinition, ValidationError};
 use overlay_routing::definitions::{DefinitionEdit, Definitions};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{Content, DefinitionId, DefinitionKind};
 use overlay_wire::edge::PublicAddresses;
 use serde_json::Value;
@@ -112,7 +114,9 @@ impl<'a> SiteReviewer<'a> {
     }
 
     fn remove(&mut self, key: &DefinitionId) {
-        if self.current_text(key).is_some() || self.proposal.source == ChangeSource::File {
+        // A definition whose removal is on trial would come back, so it can be removed for good.
+        let exists = possible_texts(&self.proposal.current, key, self.proposal.now_ms).next().is_some();
+        if exists || self.proposal.source == ChangeSource::File {
             self.review.edits.extend(self.proposal.edit(key, None));
             return;
         }
@@ -217,7 +221,9 @@ impl<'a> SiteReviewer<'a> {
 
         for host in definition.hosts() {
             if self.here.view.withheld.contains(host) {
-                self.review.notes.push(format!("{host} counts for {name} only after `overlayctl node grant {host}`"));
+                self.review
+                    .notes
+                    .push(format!("{host} counts for {name} only after `overlayctl node grant {}`", ShellWord(&host)));
             }
 
             // A host that has left the cluster must not block other changes.
@@ -293,7 +299,8 @@ impl<'a> SiteReviewer<'a> {
 
                 let why = format!("{host} runs the proxy {first}, and a host has one port 443");
                 if changed.contains(name) && self.proposal.source == ChangeSource::Command {
-                    let next = format!("choose other hosts, or change it with `overlayctl proxy set {first}`");
+                    let next =
+                        format!("choose other hosts, or change it with `overlayctl proxy set {}`", ShellWord(&first));
                     let error = ApiError::new(Code::Conflict, UNCHANGED, why, next);
                     self.review.refuse(&DefinitionId::new(DefinitionKind::PROXY, name), Some("hosts"), error);
                 } else if changed.contains(name) || changed.contains(first) {

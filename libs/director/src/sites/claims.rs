@@ -10,6 +10,7 @@ use overlay_routes::names::{HostNameMap, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::ServiceMember;
+use overlay_wire::ShellWord;
 use overlay_wire::service::HOSTS_META;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
@@ -110,8 +111,9 @@ pub(super) fn assign(
         let (service, host) = (member.instance.service.as_str(), &*member.node);
         let allow = |pattern: &str, hosts: &[String]| {
             format!(
-                "if it may have the name: `overlayctl site allow '{pattern}' --hosts {}`",
-                [hosts, &[host.to_owned()]].concat().join(",")
+                "if it may have the name: `overlayctl site allow {} --hosts {}`",
+                ShellWord(&pattern),
+                ShellWord([hosts, &[host.to_owned()]].concat().join(","))
             )
         };
         let mut is_defined = |site: &String| {
@@ -144,7 +146,7 @@ pub(super) fn assign(
                 }
                 None if !is_listed(&settings.hosts, host, &here.view.withheld) => (
                     format!("{host} has not been granted its name"),
-                    format!("if it is the machine that you mean: `overlayctl node grant {host}`"),
+                    format!("if it is the machine that you mean: `overlayctl node grant {}`", ShellWord(&host)),
                 ),
                 None => {
                     valid.entry(name.to_owned()).or_default().entry(service).or_default().push(claimant);

@@ -11,6 +11,7 @@ use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{DefinitionEdit, Definitions as Store};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::definitions::SiteDefinitions;
@@ -54,7 +55,7 @@ pub(super) fn problems(
         } else {
             problem(
                 format!("it listens at {http} and {https}, which are not its `ports`"),
-                format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
+                format!("`overlayctl proxy set {} --set 'ports=[{http}, {https}]'`", ShellWord(&name)),
             )
         });
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::ClosedReason;
+use overlay_wire::ShellWord;
 
 use super::claims::ClaimedName;
 use super::definitions::SiteOutline;
@@ -29,7 +30,10 @@ pub(super) fn closed_rule_findings(name: &str, outline: &SiteOutline, claim: Opt
     let finding = |(path, closure): &(String, ClosedReason)| {
         let next = match closure {
             ClosedReason::MissingSet(set) => {
-                format!("define it with `overlayctl site settings add {set} --set KEY=VALUE`, or correct its name")
+                format!(
+                    "define it with `overlayctl site settings add {} --set KEY=VALUE`, or correct its name",
+                    ShellWord(&set)
+                )
             }
             ClosedReason::UnreadableSet(..) => "upgrade this host, or define the set again".to_owned(),
             ClosedReason::ForeignGuard(_) => "guard it, as with the label overlay.service.visitors=devices or \

@@ -9,6 +9,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_routes::compose::{INHERIT_KEY, SETTINGS_KEY, restricts};
 use overlay_routes::guards::{self, LostGuard};
 use overlay_routes::{ProxyDefinition, Site, site};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
 use super::SiteContext;
@@ -48,8 +49,15 @@ pub(super) fn check(proposal: &Proposal, here: &SiteContext<'_>, review: &mut Pr
     let Proposal { current, changes, now_ms, .. } = proposal;
     let after = DefinitionTexts::changed(current, changes.iter().map(|(key, text)| (key, text.as_deref())), *now_ms);
 
-    for (key, text) in changes {
-        let old = current.text(key, *now_ms);
+    // A change that ends a trial also gives up the guards that would have returned.
+    let old_texts = |key| {
+        let active = current.text(key, *now_ms);
+        let lasting = current.text(key, u64::MAX).filter(|text| proposal.trial_ms.is_none() && Some(*text) != active);
+        [active].into_iter().chain(lasting.map(Some))
+    };
+
+    let mut refused = BTreeSet::new();
+    for (key, text, old) in changes.iter().flat_map(|(key, text)| old_texts(key).map(move |old| (key, text, old))) {
         let intended = old.map(|old| with_named_guards(old, text.as_deref(), named));
         let before = DefinitionTexts::changed(current, [(key, intended.as_deref())], *now_ms);
 
@@ -65,7 +73,9 @@ pub(super) fn check(proposal: &Proposal, here: &SiteContext<'_>, review: &mut Pr
             _ => continue,
         };
         let is_unnamed = |guard: &LostGuard| !is_named(guard, named);
-        if let Some(loss) = losses.into_iter().find(|loss| loss.guards.iter().any(is_unnamed)) {
+        if let Some(loss) = losses.into_iter().find(|loss| loss.guards.iter().any(is_unnamed))
+            && refused.insert(key)
+        {
             let guards: Vec<&LostGuard> = loss.guards.iter().filter(|guard| is_unnamed(guard)).collect();
             review.refuse(key, None, refusal(key, text.is_none(), &loss.subject, &guards));
         }
@@ -199,12 +209,17 @@ fn refusal(key: &DefinitionId, is_removal: bool, subject: &str, guards: &[&LostG
     let options = Vec::from_iter(keys.into_iter().map(|key| format!("--unset {key}"))).join(" ");
     let way_to_keep = match key.kind {
         _ if is_removal => "to keep it, give it to what remains".to_owned(),
-        DefinitionKind::PROXY => format!("`overlayctl proxy set {}` changes only the keys that you give", key.name),
+        DefinitionKind::PROXY => {
+            format!("`overlayctl proxy set {}` changes only the keys that you give", ShellWord(&key.name))
+        }
         DefinitionKind::SETTINGS => {
-            format!("`overlayctl site settings set {}` changes only the keys that you give", key.name)
+            format!("`overlayctl site settings set {}` changes only the keys that you give", ShellWord(&key.name))
         }
         DefinitionKind::SITE => {
-            format!("to keep it, repeat it; `overlayctl site set '{}'` changes only the keys that you give", key.name)
+            format!(
+                "to keep it, repeat it; `overlayctl site set {}` changes only the keys that you give",
+                ShellWord(&key.name)
+            )
         }
         _ => "to keep it, repeat it".to_owned(),
     };

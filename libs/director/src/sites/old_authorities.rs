@@ -2,6 +2,7 @@
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
+use overlay_wire::ShellWord;
 
 use super::SiteContext;
 use super::proxies::PlannedProxy;
@@ -24,7 +25,7 @@ fn problem(proxy: &PlannedProxy) -> Option<Problem> {
     let next = if proxy.definition.replace_old_authorities {
         format!("it is being replaced; if this lasts, see `overlayctl status` on {}", first_names(&holders))
     } else {
-        format!("run `overlayctl proxy replace-ca {name}`; clients must then install the new root")
+        format!("run `overlayctl proxy replace-ca {}`; clients must then install the new root", ShellWord(&name))
     };
     Some(Problem {
         code: ProblemCode::OldAuthority.into(),

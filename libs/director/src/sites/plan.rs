@@ -14,6 +14,7 @@ use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{AvailableSources, CertificateSource};
 use overlay_routes::values::{Range, RuleTarget};
 use overlay_routes::{Site, ValidationError};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::PublicAddresses;
 use overlay_wire::gossip::sites::EntryParts;
@@ -261,7 +262,7 @@ impl SitesPlan {
                 ProblemCode::ProxyFault,
                 what,
                 why,
-                format!("`overlayctl proxy set {name} --set 'ports=[{http}, {https}]'`"),
+                format!("`overlayctl proxy set {} --set 'ports=[{http}, {https}]'`", ShellWord(&name)),
             );
         }
         self.report_unlisted(here.proxy.unlisted_certificates);
@@ -385,12 +386,12 @@ impl SitesPlan {
                             (format!("the set {}", key.name), format!("site settings set {}", key.name))
                         }
                         Some(key) if key.kind == DefinitionKind::SITE => {
-                            (title(&key), format!("site set '{}'", key.name))
+                            (title(&key), format!("site set {}", ShellWord(&key.name)))
                         }
-                        Some(key) => (title(&key), format!("site allow '{}'", key.name)),
-                        None => ("the site".to_owned(), format!("site set '{name}'")),
+                        Some(key) => (title(&key), format!("site allow {}", ShellWord(&key.name))),
+                        None => ("the site".to_owned(), format!("site set {}", ShellWord(&name))),
                     };
-                    let next = format!("if they are yours: `overlayctl {command} --hosts {wider_hosts}`");
+                    let next = format!("if they are yours: `overlayctl {command} --hosts {}`", ShellWord(&wider_hosts));
                     self.report(
                         ProblemCode::SiteInstanceIgnored,
                         what,
@@ -621,7 +622,7 @@ fn kept_warning(KeptGuardInfo { name, guards, .. }: &KeptGuardInfo) -> Problem {
         code: ProblemCode::SiteGuardKept.into(),
         what: format!("{name} keeps {guards}"),
         why: "a label's guard stays when its container stops or loses the name".to_owned(),
-        next: format!("if the name no longer needs it, run `overlayctl site forget {name}`"),
+        next: format!("if the name no longer needs it, run `overlayctl site forget {}`", ShellWord(&name)),
     }
 }
 

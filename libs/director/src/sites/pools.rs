@@ -14,6 +14,7 @@ use overlay_services::Catalogue;
 use overlay_services::catalogue::{CatalogueService, ServiceMember};
 use overlay_services::lifecycle::{InstancePhase, phases};
 use overlay_services::locality::shares_among;
+use overlay_wire::ShellWord;
 use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP_META};
 
 use super::backend_access::BackendAddress;
@@ -218,9 +219,16 @@ pub(super) fn advice(site: &str, target: &RuleTarget, pool: &SitePool) -> String
         return INSTANCE_ADVICE.to_owned();
     }
     if target.is_url() {
-        return format!("fix that on this host, or change the URL, which `overlayctl site show '{site}'` shows");
+        return format!(
+            "fix that on this host, or change the URL, which `overlayctl site show {}` shows",
+            ShellWord(&site)
+        );
     }
-    format!("see `overlayctl site show {site}` and `overlayctl service show {}`", target.service)
+    format!(
+        "see `overlayctl site show {}` and `overlayctl service show {}`",
+        ShellWord(&site),
+        ShellWord(&target.service)
+    )
 }
 
 /// The pool of a service's instances on all hosts, for the proxy on the host `own`.

@@ -13,6 +13,7 @@ use overlay_control::api::{
     RememberedAddress,
 };
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 
@@ -256,12 +257,17 @@ impl AddressManager {
         let taken_by = taken_by.ok_or(PlumbingError::AddressFree(address))?;
         match &taken_by {
             IpamOwner::Endpoint(name) => {
-                let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
+                let why = format!(
+                    "endpoint {name} has it, and gives it back with `overlayctl endpoint rm {}`",
+                    ShellWord(&name)
+                );
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             IpamOwner::Plugin(owner) => {
                 let why = match owner.split_once('/') {
-                    Some((DEVICE_OWNER, name)) => format!("a device has it, until `overlayctl device rm {name}`"),
+                    Some((DEVICE_OWNER, name)) => {
+                        format!("a device has it, until `overlayctl device rm {}`", ShellWord(&name))
+                    }
                     _ => format!("{owner} has it, and the engine gives it back with its container or network"),
                 };
                 return Err(PlumbingError::AddressRefused { address, why });

@@ -50,7 +50,7 @@ impl Plumber {
     /// Removes the ports that a selector matches, and returns them.
     ///
     /// # Errors
-    /// When the selector is empty, or the change cannot be saved.
+    /// When the selector is empty, or the kernel refuses the change.
     pub async fn unpublish(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
         let restrictions = self.restrictions();
         let gone = self.publisher.unpublish(selector, &restrictions)?;
@@ -58,6 +58,12 @@ impl Plumber {
             self.reconcile(ReconcileScope::Routing).await;
         }
         Ok(gone)
+    }
+
+    /// Whether ports were removed that the disk still has.
+    #[must_use]
+    pub fn has_unsaved_ports(&self) -> bool {
+        self.publisher.is_unsaved()
     }
 
     /// Lists every published port.

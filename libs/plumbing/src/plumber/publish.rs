@@ -115,6 +115,10 @@ impl PortPublisher {
         }
     }
 
+    pub(super) fn is_unsaved(&self) -> bool {
+        self.ports.is_unsaved
+    }
+
     pub(super) fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.ports.iter().map(|one| &one.port)
     }
@@ -180,7 +184,7 @@ impl PortPublisher {
         if selector.is_empty() {
             return Err(PlumbingError::NoSelector);
         }
-        let gone = self.ports.remove(selector)?;
+        let gone = self.ports.remove(selector);
         if !gone.is_empty() {
             self.install(TableVerification::Skip, restrictions)?;
             forget_translated(&gone);

@@ -6,6 +6,7 @@ use overlay_control::api::{CertificateState, ProxyRunState};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_routes::proxy::AcmeChallenge;
 use overlay_routes::site::CertificateSource;
+use overlay_wire::ShellWord;
 
 use super::{CertificateReport, state};
 use crate::certificates::backoff::{OrderBackoff, WildcardFallback};
@@ -205,7 +206,7 @@ impl OrderReport<'_> {
                 }
                 _ => format!(
                     "get a wildcard by the DNS challenge: `overlayctl proxy set {} --acme-dns`",
-                    self.tables.name
+                    ShellWord(&self.tables.name)
                 ),
             };
             report.fallbacks.push(problem(ProblemCode::CertificatePerName, what, why, next));

@@ -122,6 +122,18 @@ impl Gossip {
         self.advance_replication(now);
     }
 
+    /// Offers the last commit to these members for a few more seconds.
+    pub fn offer_definitions_again(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
+        self.replication.deliveries.resume(hosts, now);
+        self.advance_replication(now);
+    }
+
+    /// Whether an author waits for this host to save its change.
+    #[must_use]
+    pub fn owes_receipts(&self) -> bool {
+        !self.replication.acks.is_empty()
+    }
+
     /// Returns the outcome of the last commit on each member, once all have responded or a few seconds have passed.
     #[must_use]
     pub fn deliveries(&self) -> Option<BTreeMap<HostId, DeliveryOutcome>> {

@@ -50,6 +50,7 @@ impl Gossip {
         };
         AuthorityView {
             competing_keys: self.trust.competing_keys(),
+            exhausted_keys: self.trust.exhausted_keys(),
             recovery_key: recovery.key(),
             recovery_statement: recovery.statement().cloned(),
             competing_recovery_keys: match recovery.key() {

@@ -53,6 +53,12 @@ impl DeliveryTracker {
         };
     }
 
+    pub(in crate::gossip) fn resume(&mut self, hosts: impl IntoIterator<Item = HostId>, now: Instant) {
+        self.pending = hosts.into_iter().filter(|host| !self.acks.contains_key(host)).collect();
+        self.next_batch = Some(now);
+        self.deadline = Some(now + DELIVERY_TIME);
+    }
+
     pub(in crate::gossip) fn is_over(&self) -> bool {
         self.pending.is_empty()
     }
@@ -116,6 +122,10 @@ struct PendingAck {
 }
 
 impl PendingAcks {
+    pub(in crate::gossip) fn is_empty(&self) -> bool {
+        self.owed.is_empty()
+    }
+
     pub(super) fn owe(&mut self, merged: MergedOffer, generation: u64) {
         // A repeated offer must not postpone its ack.
         if self.owed.get(&merged.host).is_none_or(|owed| owed.merged.number != merged.number) {

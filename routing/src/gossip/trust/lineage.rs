@@ -99,6 +99,15 @@ impl KeyLineage {
         self.trusted.iter().filter(|key| !is_replaced(key)).map(ca_id).collect()
     }
 
+    /// The trusted keys whose next successor this host would refuse, because one of its limits is reached.
+    pub(super) fn exhausted_keys(&self) -> Vec<CaId> {
+        let is_exhausted = |key: &CaId| {
+            let statements = self.statements.iter().filter(|held| held.signer() == *key);
+            !self.has_space() || statements.count() >= MAX_STATEMENTS_PER_KEY
+        };
+        self.trusted.iter().map(ca_id).filter(is_exhausted).collect()
+    }
+
     /// Replaces the trusted keys by those of a token or a saved state, except for retired ones.
     pub(super) fn pin(&mut self, keys: Vec<IdentityPublic>) {
         self.trusted.clear();
@@ -172,8 +181,11 @@ impl KeyLineage {
     }
 
     fn may_trust(&self, key: &IdentityPublic) -> bool {
-        let has_space = self.trusted.len() < MAX_TRUSTED && self.retired.len() < MAX_RETIRED;
-        self.trusted.contains(key) || has_space && !self.retired.contains(&ca_id(key))
+        self.trusted.contains(key) || self.has_space() && !self.retired.contains(&ca_id(key))
+    }
+
+    fn has_space(&self) -> bool {
+        self.trusted.len() < MAX_TRUSTED && self.retired.len() < MAX_RETIRED
     }
 
     fn trust(&mut self, key: IdentityPublic) {

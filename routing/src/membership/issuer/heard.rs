@@ -13,7 +13,8 @@ use overlay_wire::{HostId, Prefix};
 
 use super::{Issuer, MAX_ISSUED, MAX_REVOKED, PendingChange};
 use crate::membership::ca::is_older;
-use crate::membership::state::LedgerState;
+use crate::membership::ca_id;
+use crate::membership::state::{BackupReserve, LedgerState};
 
 /// The cluster state that an issuer must take into account. Gossip has verified all of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -145,6 +146,9 @@ impl Issuer {
             }
             keep
         });
+        if next.reserve.as_ref().is_some_and(|reserve| self.has_been_imported(reserve)) {
+            next.reserve = None;
+        }
         let is_unknown =
             self.follow_removals(&mut next) | self.merge_certificates(&mut next) | self.merge_revocations(&mut next);
         // Something was signed in this slot that the ledger lacks. That is proof too, unless another host signs in the same slot.
@@ -155,6 +159,17 @@ impl Issuer {
             withdrawn += 1;
         }
         (next, LedgerFindings { is_behind, withdrawn })
+    }
+
+    /// Whether a member signs, or was signed, in a reserve's slot. A backup of it is then in use, and the next needs another.
+    fn has_been_imported(&self, reserve: &BackupReserve) -> bool {
+        let slot = reserve.slots.0;
+        let is_signed_there =
+            |(_, signed): &(HostId, SignedCertificate)| signed.certificate.serial.slot() == slot.into();
+        // A recovery has begun the slots anew, so the records of its former issuers do not count.
+        let is_ours = |ca: CaId| self.trusted().iter().any(|key| ca_id(key) == ca);
+        let has_issuer = self.heard.issuers.iter().any(|(_, body)| body.slot == slot && is_ours(body.ca));
+        slot != self.state.slots.0 && (has_issuer || self.heard.certificates.iter().any(is_signed_there))
     }
 
     /// Marks the subnets and serials of valid certificates as used. Returns whether this issuer signed any that its

@@ -251,6 +251,8 @@ fn issuers_do_not_repeat_what_others_revoked() {
         let pending = bench.issuer.export(b"passphrase", CHEAP, &[n; 40]).expect("room");
         let file = bench.issuer.commit(pending).expect("fresh");
         let mut other = Issuer::import(&file, b"passphrase").expect("right");
+        members.know(key(n).host_id(), &other);
+        members.tell(key(200).host_id(), &mut bench.issuer);
         members.tell(key(n).host_id(), &mut other);
         members.publish(other.authority_records().expect("they fit"));
         revoke(&mut other, &mut members, key(n).host_id());
@@ -274,4 +276,78 @@ fn forgetting_or_renewing_by_a_clock_that_is_ahead_frees_nothing() {
     bench.issuer.commit(pending).expect("fresh");
     let admit = |at| bench.issuer.admit(&key(3).public(), "h3", &request(1), at).map(drop);
     assert_eq!((admit(NOW), admit(ahead)), (Err(IssuerError::NoSubnet), Ok(())));
+}
+
+fn back_up(issuer: &mut Issuer) -> Issuer {
+    let pending = issuer.export(b"passphrase", CHEAP, &[9; 40]).expect("a good passphrase");
+    let saved = pending.state_bytes();
+    let file = issuer.commit(pending).expect("fresh");
+    *issuer = Issuer::restore(&saved).expect("whole");
+    Issuer::import(&file, b"passphrase").expect("right")
+}
+
+#[test]
+fn ten_years_of_nightly_backups_take_one_reserve_and_any_of_them_restores() {
+    let mut issuer = Bench::new(&["10.42.0.0/16"]).issuer;
+    let mut members = Members::default();
+    let mut kept = vec![back_up(&mut issuer)];
+    let capacity = issuer.remaining_capacity();
+
+    for night in 1..=3650_u32 {
+        let backup = back_up(&mut issuer);
+        if night.is_multiple_of(365) {
+            members.take(&admit(&mut issuer, (night / 365) as u8));
+            kept.push(backup);
+        }
+    }
+    assert_eq!(issuer.remaining_capacity(), capacity - 10);
+
+    // No backup needs to hear of the hosts that came after it.
+    let given: Vec<Prefix> =
+        members.certificates.iter().map(|(_, signed)| signed.certificate.grants[0].prefix()).collect();
+    for mut backup in kept {
+        assert!(backup.remaining_capacity() >= 64 && given.iter().all(|subnet| !backup.slice().is_free(subnet)));
+        assert_ne!(admit(&mut backup, 99).certificate.serial.slot(), issuer.slot());
+    }
+}
+
+#[test]
+fn backup_after_an_import_has_a_reserve_of_its_own() {
+    let mut issuer = Bench::new(&["10.42.0.0/16"]).issuer;
+    let imported = back_up(&mut issuer);
+    let mut members = Members::default();
+    members.know(key(1).host_id(), &imported);
+    members.tell(key(200).host_id(), &mut issuer);
+
+    let next = back_up(&mut issuer);
+    assert_ne!(next.slot(), imported.slot());
+    assert!(next.slice().free().all(|block| imported.slice().free().all(|other| !other.overlaps(&block))));
+}
+
+#[test]
+fn issuer_that_has_used_up_its_slots_can_still_be_backed_up() {
+    let mut issuer = Bench::new(&["10.0.0.0/8"]).issuer;
+    while let Ok(pending) = issuer.split() {
+        issuer.commit(pending).expect("fresh");
+    }
+
+    let mut backup = back_up(&mut issuer);
+    let [later, restored] = [&mut issuer, &mut backup].map(|issuer| admit(issuer, 1).certificate);
+    assert!(later.serial != restored.serial && later.grants != restored.grants);
+}
+
+#[test]
+fn recovery_holds_back_what_the_old_issuers_did_not_list_as_free() {
+    let pool = [prefix("10.42.0.0/22")];
+    let mut plan = RecoveryPlan::default();
+    plan.hold_back_unknown(&pool, &[prefix("10.42.2.0/23")], NOW);
+    let recovered = Issuer::recovered(CaKey::from_bytes(&[1; 32]), config(&["10.42.0.0/22"]), &plan, &[], 0, NOW);
+    let mut issuer = recovered.expect("valid");
+    assert_eq!(admit(&mut issuer, 1).certificate.grants[0].prefix(), prefix("10.42.2.0/24"));
+
+    // Naming one subnet frees only that one.
+    let named = TokenRequest { subnets: vec![prefix("10.42.0.0/24")], ..request(1) };
+    let pending = issuer.admit(&key(2).public(), "h2", &named, NOW).expect("it may be named");
+    issuer.commit(pending).expect("fresh");
+    assert_eq!(Vec::from_iter(issuer.held_back().iter().map(|(_, subnet)| *subnet)), [prefix("10.42.1.0/24")]);
 }

@@ -1,12 +1,13 @@
 //! An administrator's command, with the steps of `overlayctl` and of the daemon's writer. A host can crash between any two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::api::{ChangeSet, ChangeSource, PruneRequest};
-use overlay_definitions::proposal::{Proposal, check_pruning};
-use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict};
+use overlay_definitions::bans::ban_keys_of;
+use overlay_definitions::proposal::{Proposal, are_urgent, check_pruning};
+use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, TrialVerdict, removed_on_trial};
 use overlay_director::ClockReading;
 use overlay_routing::definitions::{DefinitionEdit, DefinitionEntry, Definitions, EditError};
 use overlay_routing::gossip::{DeliveryOutcome, Gossip};
@@ -14,7 +15,7 @@ use overlay_wire::HostId;
 use overlay_wire::definition::{DefinitionId, DefinitionKind, TrialId};
 
 use super::model::{Case, Model};
-use super::texts::{MODULUS, number_at, policy_on_trial, text_of};
+use super::texts::{MODULUS, key_of, number_at, policy_on_trial, text_of};
 use crate::sim::machine::HostConfig;
 
 /// The length of a trial.
@@ -28,6 +29,10 @@ pub(crate) enum Intent {
     /// The same on trial.
     Try(Vec<DefinitionId>, u8),
     Remove(Vec<DefinitionId>),
+    /// The same on trial, except for the policy.
+    TryRemove(Vec<DefinitionId>),
+    /// Removes the device, and bans its key.
+    RemoveDevice,
     /// Writes one definition, and removes all others of its kind.
     Prune(DefinitionId),
     /// Ends one trial, or all.
@@ -42,6 +47,8 @@ pub(super) struct Command {
     pub(super) intent: Intent,
     /// Whether its author has saved the change. Otherwise the answer says so.
     pub(super) is_saved: bool,
+    /// Whether its edits go through on a full disk.
+    is_urgent: bool,
     /// Whether it exits with an error although it may have changed something.
     pub(super) has_failed: bool,
     step: Step,
@@ -67,7 +74,7 @@ pub(super) enum Progress {
 
 impl Command {
     pub(super) fn new(intent: Intent) -> Self {
-        Self { intent, is_saved: false, has_failed: false, step: Step::Read }
+        Self { intent, is_saved: false, is_urgent: false, has_failed: false, step: Step::Read }
     }
 
     /// Whether it has the sole right to write the file.
@@ -90,7 +97,7 @@ impl Command {
                 Step::AwaitLock(gossip.definitions().clone())
             }
             Step::AwaitLock(_) if !gossip.may_write(now.instant) => return Progress::Running,
-            Step::AwaitLock(read) if self.intent.has_missed_one(read, gossip.definitions()) => {
+            Step::AwaitLock(read) if self.intent.has_missed_one(read, gossip.definitions(), now.unix_ms) => {
                 model.cases.push(Case::Retried);
                 gossip.release_write_lock();
                 Step::Read
@@ -105,6 +112,7 @@ impl Command {
             Step::Sign(edits) if edits.is_empty() => return Progress::Unchanged,
             Step::Sign(edits) => match gossip.sign_edits(edits.clone(), now.unix_ms) {
                 Ok(entries) => {
+                    self.is_urgent = are_urgent(edits);
                     for (edit, entry) in edits.iter().zip(&entries) {
                         model.note_signed(edit, entry, gossip.definitions(), now.unix_ms);
                     }
@@ -125,8 +133,7 @@ impl Command {
                 next.extend(entries.iter().cloned());
                 self.is_saved = disk.save_definitions(&next);
 
-                // A full disk does not stop a change of the policy alone.
-                if !self.is_saved && entries.iter().any(|entry| entry.key().kind != DefinitionKind::POLICY) {
+                if !self.is_saved && !self.is_urgent {
                     model.cases.push(Case::DiskFull);
                     self.has_failed = true;
                     return Progress::Unchanged;
@@ -134,7 +141,7 @@ impl Command {
                 Step::Commit(entries.clone())
             }
             Step::Commit(entries) => {
-                if matches!(self.intent, Intent::Try(..)) {
+                if matches!(self.intent, Intent::Try(..) | Intent::TryRemove(_)) {
                     own_trials.handle_request(gossip.definitions(), entries, now.unix_ms);
                 }
                 gossip.commit_definitions(entries.clone(), now.instant);
@@ -163,13 +170,13 @@ impl Command {
 
 impl Intent {
     /// Whether the daemon refuses it, because a definition that it would have to remove has come after it `read` them.
-    fn has_missed_one(&self, read: &Definitions, newest: &Definitions) -> bool {
+    fn has_missed_one(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> bool {
         let Self::Prune(key) = self else { return false };
         let changes = ChangeSet { changes: Vec::new(), trial_ms: None, source: ChangeSource::File, named_keys: None };
-        let kept = keys_in_force(read, key.kind).cloned().collect();
+        let kept = keys_in_force(read, key.kind, now_ms).cloned().collect();
 
         let request = PruneRequest { changes, kinds: Some(vec![key.kind]), kept };
-        check_pruning(&request, keys_in_force(newest, key.kind)).is_err()
+        check_pruning(&request, keys_in_force(newest, key.kind, now_ms)).is_err()
     }
 
     /// Returns its edits, unless it ends trials. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
@@ -191,9 +198,21 @@ impl Intent {
                 increase(&Proposal { trial_ms, changes, ..proposal(read) }.with_unique_trial(), keys, *amount)
             }
             Self::Remove(keys) => keys.iter().filter_map(|key| proposal(newest).edit(key, None)).collect(),
+            Self::TryRemove(keys) => {
+                let trial =
+                    Proposal { trial_ms: Some(TRIAL.as_millis() as u64), ..proposal(newest) }.with_unique_trial();
+                let removable = keys.iter().filter(|key| key.kind != DefinitionKind::POLICY);
+                removable.filter_map(|key| trial.edit(key, None)).collect()
+            }
+            Self::RemoveDevice => {
+                let key = key_of(DefinitionKind::DEVICE);
+                proposal(newest).edit(&key, None).into_iter().chain(ban_keys_of(newest, &key, now_ms)).collect()
+            }
             Self::Prune(key) => {
-                let others = keys_in_force(read, key.kind).filter(|other| *other != key);
-                let removals = others.filter_map(|other| proposal(read).edit(other, None));
+                let returning = removed_on_trial(newest, |entry| entry.text_at(now_ms).is_none(), now_ms);
+                let mut others: BTreeSet<_> = keys_in_force(read, key.kind, now_ms).chain(returning).collect();
+                others.retain(|other| other.kind == key.kind && *other != key);
+                let removals = others.into_iter().filter_map(|other| proposal(read).edit(other, None));
                 removals.chain(increase(&proposal(read), std::slice::from_ref(key), 1)).collect()
             }
             Self::EndTrials(..) => Vec::new(),
@@ -226,8 +245,8 @@ fn increase(proposal: &Proposal, keys: &[DefinitionId], amount: u8) -> Vec<Defin
     edits
 }
 
-fn keys_in_force(definitions: &Definitions, kind: DefinitionKind) -> impl Iterator<Item = &DefinitionId> {
-    definitions.of_kind(kind).filter(|entry| entry.text_at(u64::MAX).is_some()).map(|entry| entry.key())
+fn keys_in_force(definitions: &Definitions, kind: DefinitionKind, now_ms: u64) -> impl Iterator<Item = &DefinitionId> {
+    definitions.of_kind(kind).filter(move |entry| entry.text_at(now_ms).is_some()).map(|entry| entry.key())
 }
 
 fn dismissal(lost: &DefinitionEntry) -> DefinitionEdit {

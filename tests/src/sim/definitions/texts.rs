@@ -54,7 +54,7 @@ pub(super) fn text_of(kind: DefinitionKind, number: u8) -> String {
         }),
         DefinitionKind::DEVICE => StoredText::to_text(&DeviceSpec {
             host: HostId([1; 16]),
-            public_key: [9; 32],
+            public_key: device_key(number),
             addresses: vec![network_pool(number).host_address()],
             networks: ["shop".to_owned()].into(),
             expires_unix: None,
@@ -103,6 +103,10 @@ pub(super) fn policy_on_trial(number: u8, current: &Definitions, now_ms: u64, en
 
 fn number_that(fits: impl Fn(u8) -> bool) -> u8 {
     (0..MODULUS).find(|number| fits(*number)).expect("hosts hold only texts that commands wrote")
+}
+
+pub(super) fn device_key(number: u8) -> [u8; 32] {
+    [number; 32]
 }
 
 pub(super) fn network_pool(number: u8) -> Prefix {

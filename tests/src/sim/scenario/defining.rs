@@ -1,7 +1,8 @@
 //! The contract for definitions of all kinds, over many seeds.
 //!
 //! Each seed begins with concurrent commands in a healthy cluster. Random commands and faults follow. Then the faults end, the hosts
-//! have to agree, and the cost of one change is measured. Two files are then applied at once, and a trial meets wrong clocks.
+//! have to agree, and the cost of one change is measured. Two files are then applied at once, removals meet trials and a partition,
+//! and a trial meets wrong clocks.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use super::Request;
 use crate::sim::cast::AUTHORS;
 use crate::sim::definitions::{
     AGREEMENT_TIMEOUT, Case, DefinitionCluster, Intent, MAX_CHANGE_BYTES, MIN_HOSTS, Snapshot, attack, key_of,
-    reinstall_forger, require_agreement, require_all_count, require_cheap_change, require_one_prune,
-    require_trial_ends,
+    reinstall_forger, require_agreement, require_all_count, require_cheap_change, require_lasting_ban,
+    require_lasting_prune, require_one_prune, require_trial_ends,
 };
 use crate::sim::fault::Fault;
 use crate::sim::link::{below, fraction};
@@ -50,6 +51,8 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         cluster.run_for(PUSH_TIME)?;
         most_bytes = most_bytes.max(require_cheap_change(&mut cluster)?);
         require_one_prune(&mut cluster)?;
+        require_lasting_prune(&mut cluster)?;
+        require_lasting_ban(&mut cluster)?;
         require_trial_ends(&mut cluster)?;
         cases.append(&mut cluster.model.cases);
         virtual_seconds += cluster.world.now().as_secs_f64();
@@ -144,13 +147,15 @@ impl Scenario {
 
         // Amounts are small, so that two sides sometimes write the same text.
         let amount = 1 + self.below(3) as u8;
-        match self.below(14) {
+        match self.below(16) {
             0 | 1 => Intent::Remove(keys),
             2..=4 => Intent::Try(keys, amount),
             5 => Intent::EndTrials(TrialVerdict::Confirm, None),
             6 => Intent::EndTrials(TrialVerdict::Rollback, None),
             7 => Intent::Accept,
             8 => Intent::Restore,
+            9 => Intent::TryRemove(keys),
+            10 => Intent::RemoveDevice,
             _ => Intent::Increase(keys, amount),
         }
     }

@@ -199,6 +199,80 @@ fn one_command_takes_the_cluster_back_from_a_thief() {
     lab.lab.stop_daemon("h1").unwrap();
 }
 
+/// The steps of docs/guide/operations.md, "Recover from a stolen authority key".
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn guide_undoes_a_thiefs_trials_and_keeps_bans_and_subnets_that_are_held_back() {
+    const FILE: &str = "/run/overlay/cluster.toml";
+    if !can_make_namespaces("thief") {
+        return;
+    }
+    let lab = Certified::standby(&lab_name("thief"), Binaries::for_tests().unwrap(), 5).unwrap();
+    let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
+    let run = |host: &str, line: &str| lab.lab.ctl_ok(host, &Vec::from_iter(line.split(' '))).unwrap();
+    let save = |text: &str| std::fs::write(lab.lab.host("h2").unwrap().path(FILE), text).unwrap();
+    let add_device = |name: &str| format!("device add {name} --network default --endpoint 192.0.2.1");
+    lab.init("h1").unwrap();
+    for host in ["h2", "h3", "h4"] {
+        lab.join(host, "h1").unwrap();
+    }
+    run("h1", "node promote h2 --policy-only");
+
+    // h3 goes before the recovery key is made, and h4 after it.
+    let held_back = ["h3", "h4"].map(|host| lab.status(host).unwrap().host.prefixes);
+    let remove = |host: &str| {
+        wait_for("h2 to know it", LIMIT, || lab.peer("h2", host)).unwrap();
+        lab.lab.stop_daemon(host).unwrap();
+        run("h1", &format!("node rm {host}"));
+        wait_cut_off(&lab, "h2", host);
+    };
+    remove("h3");
+    wait_pinned(&lab, &["h1", "h2"], &make_key(&lab, KEY, &[]));
+    carry_key(&lab, "h2");
+    remove("h4");
+
+    run("h2", &add_device("lost"));
+    let with_lost_device = run("h2", "export");
+    run("h2", "device rm lost");
+    run("h2", "network add back --internal");
+    let good = run("h2", "export");
+
+    // The thief hides a device behind a removal on trial, and has a trial of the policy running.
+    let theft = next_second();
+    run("h1", &add_device("spy"));
+    let with_policy = format!("{}[policy]\nrules = 'default open'\n", good.replace("internal = true", ""));
+    std::fs::write(lab.lab.host("h1").unwrap().path(FILE), with_policy).unwrap();
+    run("h1", &format!("apply {FILE} --prune --confirm 1h"));
+
+    // h1 is kept, as if only a backup had been stolen.
+    let recover = format!("ca recover {KEY} --passphrase-file {PASSPHRASE} --since {theft} --keep h1");
+    run("h2", &format!("{recover} --dry-run"));
+    run("h2", &recover);
+    save(&good);
+    assert_eq!(lab.refused("h2", &["diff", FILE]).unwrap().0, 1);
+    run("h2", &format!("apply {FILE} --prune"));
+    run("h2", &format!("diff {FILE}"));
+    for host in ["h1", "h2"] {
+        let is_clean = || {
+            let export = lab.lab.ctl_ok(host, &["export"]).ok()?;
+            (export.contains("internal = true") && !export.contains("On trial") && !export.contains("spy"))
+                .then_some(())
+        };
+        wait_for("the thief's changes to go", LIMIT, is_clean).unwrap();
+    }
+
+    save(&with_lost_device);
+    assert!(lab.refused("h2", &["apply", FILE]).unwrap().1.contains("has banned this key"));
+    lab.join("h5", "h2").unwrap();
+    let given = lab.status("h5").unwrap().host.prefixes;
+    assert!(held_back.iter().flatten().all(|subnet| !given.contains(subnet)), "{given:?}");
+
+    // The former issuer is an ordinary member, without the old key.
+    let old_ledger = lab.lab.host("h1").unwrap().path("/var/lib/overlay/issuer.a");
+    wait_for("h1 to delete the old key", LIMIT, || (!old_ledger.exists()).then_some(())).unwrap();
+}
+
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn recovery_undoes_a_node_label_and_brings_a_configured_member_back_on_request() {

@@ -15,8 +15,9 @@ const LINTING_COMPILER: &str = ".ci/rustc-with-lints";
 type Check = (&'static str, fn() -> Result<()>);
 
 /// The checks that take seconds.
-pub(super) const QUICK: [Check; 7] = [
+pub(super) const QUICK: [Check; 8] = [
     ("file sizes", checks::file_sizes),
+    ("quoted advice", checks::quoted_advice),
     ("directions between crates", checks::crate_directions),
     ("import cycles", checks::import_cycles),
     ("dependencies of the pure crates", checks::pure_dependencies),

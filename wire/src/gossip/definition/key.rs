@@ -47,6 +47,8 @@ impl DefinitionKind {
     /// A policy that runs beside the active one, and refuses nothing. Its name is empty, and `base` has the rules that were
     /// active when it began.
     pub const SHADOW_POLICY: Self = Self(16);
+    /// A WireGuard key that no device may have again, in hexadecimal. Any version counts, even a removal.
+    pub const DEVICE_BAN: Self = Self(17);
 
     /// The kinds of sites and the mesh.
     pub const HTTP: [Self; 6] =
@@ -89,6 +91,7 @@ impl DefinitionKind {
             Self::HOST => "host",
             Self::KEPT_GUARDS => "guards",
             Self::SHADOW_POLICY => "shadow",
+            Self::DEVICE_BAN => "ban",
             _ => "definition",
         }
     }
@@ -152,6 +155,7 @@ impl fmt::Display for DefinitionId {
         match self.kind {
             DefinitionKind::POLICY => write!(f, "the policy"),
             DefinitionKind::SHADOW_POLICY => write!(f, "the shadow policy"),
+            DefinitionKind::DEVICE_BAN => write!(f, "the ban of a device's key"),
             DefinitionKind::MESH => write!(f, "the mesh's configuration"),
             DefinitionKind::PUBLIC_ADDRESS => write!(f, "the public address of {name}"),
             DefinitionKind::EGRESS => write!(f, "the egress rule {name}"),

@@ -1,6 +1,7 @@
 //! Checks a cluster's nodes, and what else runs in it.
 
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 
 use super::api::{Node, Taint, Workload};
 use super::distribution::ChartPreset;
@@ -126,8 +127,9 @@ fn kube_proxy(cluster: &ClusterObjects) -> CheckFinding {
     if mode == Some("ipvs") {
         let namespace = &set.metadata.namespace;
         let next = format!(
-            "set its mode to nftables or iptables, or run `kubectl -n {namespace} delete daemonset kube-proxy`; then run \
-             `kube-proxy --cleanup` on every node, or reboot them"
+            "set its mode to nftables or iptables, or run `kubectl -n {} delete daemonset kube-proxy`; then run \
+             `kube-proxy --cleanup` on every node, or reboot them",
+            ShellWord(&namespace)
         );
         return CheckSeverity::Bad.because(
             check,

@@ -1,6 +1,7 @@
 //! Checks the address ranges. They are found in the same order as the issuer finds them.
 
 use overlay_wire::Prefix;
+use overlay_wire::ShellWord;
 
 use super::api::Node;
 use super::distribution;
@@ -180,7 +181,7 @@ fn node_subnets(cluster: &ClusterObjects, pods: Option<&ClusterRanges>) -> Check
         return CheckSeverity::Bad.because(
             check,
             why,
-            format!("`kubectl delete node {second}`, and let it join again"),
+            format!("`kubectl delete node {}`, and let it join again", ShellWord(&second)),
         );
     }
     let is_outside = |cidr: &Prefix| pods.is_some_and(|pods| !pods.prefixes.iter().any(|range| range.covers(cidr)));

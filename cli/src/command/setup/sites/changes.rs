@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 use overlay_routes::site::KeyTable;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::edge::MAX_HOSTS;
 use serde_json::Value;
@@ -185,7 +186,7 @@ impl SitesSurvey {
             let next = format!(
                 "change it with `overlayctl proxy set {} --acme --set acme.KEY=VALUE`, or use `overlayctl site allow` instead of \
                  --domain; nothing was changed",
-                key.name
+                ShellWord(&key.name)
             );
             return Err(ApiError::new(Code::Conflict, format!("--domain does not fit {key}"), why, next));
         }
@@ -270,6 +271,11 @@ fn describe_acme(acme: &KeyTable) -> String {
 
 fn advice_to_add(key: &DefinitionId, table: &KeyTable, host: &str) -> String {
     let verb = if key.kind == DefinitionKind::PROXY { "proxy set" } else { "site allow" };
-    let command = format!("overlayctl {verb} '{}' --hosts {},{host}", key.name, hosts_of(table).join(","));
+    let command = format!(
+        "overlayctl {verb} {} --hosts {},{}",
+        ShellWord(&key.name),
+        ShellWord(hosts_of(table).join(",")),
+        ShellWord(&host)
+    );
     format!("{key} is not on record as the work of `setup`, so it is left alone; `{command}` adds {host}")
 }

@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
+use crate::requests::traffic::assessment::shortfall;
 use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::DaemonSettings;
@@ -166,7 +167,7 @@ impl DefinitionArea for DefinedNetworks {
     }
 
     fn settle<'a>(&'a self, _changed: &'a [DefinitionId]) -> AreaFuture<'a, Vec<String>> {
-        Box::pin(async { Ok(self.reconcile().await) })
+        Box::pin(async { Ok(self.reconcile().await.into_iter().map(shortfall).collect()) })
     }
 
     fn plain_text(&self, entry: &DefinitionEntry, now_ms: u64) -> Option<String> {

@@ -8,12 +8,14 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{DefinitionEntry, Definitions};
 use overlay_routing::membership::{GrantDifference, GrantName, GrantObstacle, GrantTable};
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use overlay_wire::membership::GrantAction;
 
 use super::{no_authority, refused};
 use crate::process::clock::unix_ms;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::traffic::assessment::shortfall;
 use crate::requests::writing::{AreaFuture, DefinitionArea};
 
 /// A grant has no settings beside its name.
@@ -53,7 +55,7 @@ impl DefinitionArea for GrantArea {
                 return Ok(Vec::new());
             }
             let names = first_names(pending.iter().map(|difference| difference.version.key().name.clone()));
-            Ok(vec![format!("these route grants change as soon as an issuer signs them: {names}")])
+            Ok(vec![shortfall(format!("these route grants change as soon as an issuer signs them: {names}"))])
         })
     }
 
@@ -145,7 +147,9 @@ fn explain(name: &GrantName, obstacle: &GrantObstacle) -> Result<String, ApiErro
         GrantObstacle::AmbiguousName => {
             Ok(format!("several hosts have that name; use `overlayctl route grant {prefix} ID`"))
         }
-        GrantObstacle::NameWithheld => Ok(format!("run `overlayctl node grant {member}`, and apply the file again")),
+        GrantObstacle::NameWithheld => {
+            Ok(format!("run `overlayctl node grant {}`, and apply the file again", ShellWord(&member)))
+        }
         GrantObstacle::Covered => Ok(format!("{member} has a wider grant")),
         GrantObstacle::Refused(why) => Err(refused(*prefix, member, GrantAction::Give, why)),
     }

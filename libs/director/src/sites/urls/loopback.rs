@@ -11,6 +11,7 @@ use overlay_routes::backend_url::BackendUrl;
 use overlay_routes::site::{self, ALL_HOSTS, KeyTable};
 use overlay_routes::site_urls::{services_of, urls_of};
 use overlay_routing::definitions::Definitions;
+use overlay_wire::ShellWord;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 use serde_json::Value;
 
@@ -139,9 +140,11 @@ pub(in crate::sites) fn record_loopback_host(
 pub(super) fn missing_host_problem(key: &DefinitionId, url: &BackendUrl) -> Problem {
     let name = &key.name;
     let next = match key.kind {
-        DefinitionKind::SITE => format!("name the server's host: `overlayctl site set '{name}' --hosts HOST`"),
+        DefinitionKind::SITE => {
+            format!("name the server's host: `overlayctl site set {} --hosts HOST`", ShellWord(&name))
+        }
         DefinitionKind::SETTINGS => {
-            format!("name the server's host: `overlayctl site settings set {name} --hosts HOST`")
+            format!("name the server's host: `overlayctl site settings set {} --hosts HOST`", ShellWord(&name))
         }
         _ => "move the URL into a set whose `hosts` names the server's host".to_owned(),
     };

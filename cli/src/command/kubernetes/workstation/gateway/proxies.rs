@@ -1,6 +1,7 @@
 //! Judges the proxies of each class and Gateway: their pods, their address and their connection to a controller.
 
 use overlay_control::api::GATEWAY_CONTROLLER;
+use overlay_wire::ShellWord;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -115,7 +116,8 @@ impl ProxySet {
         let what = format!("{} of {} proxies of {} receive no updates", self.ready - connected, self.ready, self.owner);
         let why = "they are not connected to a controller; a NetworkPolicy may forbid its TCP port 9823";
         let namespace = text(&deployment["metadata"]["namespace"]);
-        let next = format!("kubectl -n {namespace} logs -l {PROXY_LABEL}={}", name(deployment));
+        let next =
+            format!("kubectl -n {} logs -l {PROXY_LABEL}={}", ShellWord(&namespace), ShellWord(name(deployment)));
         findings.problem("PROXIES_DISCONNECTED", &what, FaultCause::new(why, next));
     }
 

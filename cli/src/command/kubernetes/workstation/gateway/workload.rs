@@ -1,5 +1,6 @@
 //! Explains why a Deployment lacks ready pods, or why its rollout does not go on.
 
+use overlay_wire::ShellWord;
 use serde_json::Value;
 
 use super::findings::FaultCause;
@@ -88,7 +89,7 @@ impl<'a> DeploymentPods<'a> {
 
 /// The command that applies a verb to an object.
 pub(super) fn command(verb: &str, object: &Value) -> String {
-    format!("kubectl -n {} {verb} {}", text(&object["metadata"]["namespace"]), name(object))
+    format!("kubectl -n {} {verb} {}", ShellWord(text(&object["metadata"]["namespace"])), ShellWord(name(object)))
 }
 
 /// The status of a pod's container. Of several, as with an injected sidecar, it is one that is not ready.
