@@ -159,7 +159,7 @@ fn export_changes_nothing_here_and_gives_the_same_bytes_elsewhere() {
     let cluster = Cluster::with(&format!("{EXAMPLE}sample_percent = 33.333333333333336\n"));
     let exported = cluster.export();
 
-    assert_eq!(stderr(&cluster.daemon.ctl(&["export"])), "note: a remark\n");
+    assert!(stderr(&cluster.daemon.ctl(&["export"])).starts_with("note: a remark\nnote: each host keeps its own"));
     assert_eq!(cluster.expect(0, "apply - --prune", &exported), "unchanged\n");
     assert_eq!(cluster.expect(0, "diff -", &exported), "no difference\n");
     assert_eq!(Cluster::with(&exported).export(), exported);
@@ -188,13 +188,13 @@ fn edited_file_is_shown_by_diff_and_listed_by_apply() {
 }
 
 #[test]
-fn file_on_trial_is_no_difference_and_is_confirmed_by_applying_it() {
+fn file_on_trial_is_a_difference_and_is_confirmed_by_applying_it() {
     let cluster = Cluster::with("format = 1");
     cluster.expect(0, "apply - --confirm 2m", "[network.a]");
     assert_eq!(cluster.store.lock().unwrap().trial_ms, Some(120_000));
 
     assert!(cluster.export().contains("# On trial, and not confirmed: the network a"));
-    assert!(cluster.expect(0, "diff -", "[network.a]").contains("would end the trial of the network a"));
+    assert!(cluster.expect(1, "diff -", "[network.a]").contains("would end the trial of the network a"));
     assert!(cluster.expect(0, "apply -", "[network.a]").starts_with("confirmed the network a\n"));
 }
 

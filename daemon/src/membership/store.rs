@@ -260,3 +260,65 @@ fn decode(directory: &StateDir, loaded: &LoadedState) -> Result<SavedMembership,
     crate::migration::drop_policy_notice(&mut saved.cluster_policy);
     Ok(saved)
 }
+
+#[cfg(test)]
+mod tests {
+    use overlay_config::PublicKey;
+    use overlay_routing::identity::IdentityKey;
+    use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, IssuerConfig, TokenRequest};
+    use overlay_wire::Encapsulation;
+    use overlay_wire::membership::{ClusterSettings, MemberLabels, MemberRights};
+    use overlay_wire::policy::DefaultPolicy;
+
+    use super::*;
+
+    /// An issuer, and the membership of a host that trusts it.
+    fn authority(seed: u8) -> (Issuer, SavedMembership) {
+        let settings = ClusterSettings {
+            name: "prod".to_owned(),
+            pool: vec!["10.42.0.0/16".parse().unwrap()],
+            encapsulation: Encapsulation::Wireguard,
+            listen_port: 51821,
+            policy_default: DefaultPolicy::Members,
+            mtu: None,
+        };
+        let config = IssuerConfig { settings, subnet_v4: 24, subnet_v6: 64, validity_secs: DEFAULT_VALIDITY_SECS };
+        let key = CaKey::from_bytes(&[seed; 32]);
+        let trusted = vec![PublicKey(*key.public().as_bytes())];
+        let mut issuer = Issuer::found(key, config).unwrap();
+
+        let request = TokenRequest {
+            uses: 1,
+            ttl_secs: 60,
+            labels: MemberLabels::new(),
+            rights: MemberRights::ISSUER,
+            name: None,
+            subnets: Vec::new(),
+            allow: Vec::new(),
+        };
+        let pending = issuer.admit(&IdentityKey::from_bytes(&[7; 32]).public(), "h1", &request, 1_800_000_000).unwrap();
+        let certificate = issuer.commit(pending).unwrap();
+        let membership = SavedMembership::new(issuer.settings(), trusted, &certificate);
+        (issuer, membership)
+    }
+
+    #[test]
+    fn crash_at_any_step_of_a_recovery_leaves_the_key_that_the_host_trusts() {
+        let place = tempfile::tempdir().unwrap();
+        let directory = Arc::new(StateDir::open(place.path()).unwrap());
+        let restart = || MembershipStore::open(&directory).unwrap();
+        let key_after_crash = || restart().issuer().unwrap().unwrap().ca();
+        let (old, old_membership) = authority(1);
+        let (new, new_membership) = authority(2);
+        restart().save(old_membership).unwrap();
+        restart().save_issuer(&old.state_bytes()).unwrap();
+
+        restart().stage_issuer(&new.state_bytes()).unwrap();
+        assert_eq!(key_after_crash(), old.ca());
+        restart().save(new_membership).unwrap();
+        assert_eq!(key_after_crash(), new.ca());
+        restart().save_issuer(&new.state_bytes()).unwrap();
+        assert_eq!(key_after_crash(), new.ca());
+        assert!(!place.path().join("next-issuer.a").exists());
+    }
+}

@@ -578,8 +578,8 @@ fn every_damaged_state_is_refused_and_a_newer_one_named() {
         assert!(Issuer::restore(&bytes).is_err(), "byte {at}");
     }
     let mut newer = state.to_vec();
-    newer[4] = 2;
-    assert_eq!(Issuer::restore(&newer).err(), Some(LedgerStateError::Newer(2)));
+    newer[4] = 3;
+    assert_eq!(Issuer::restore(&newer).err(), Some(LedgerStateError::Newer(3)));
 }
 
 #[test]

@@ -337,7 +337,7 @@ fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
     ask(&mut sim, REQUESTER, &[10]);
     sim.run_for(SECOND * 5);
     assert!(known(&sim, REQUESTER).is_empty());
-    assert_eq!(sim.nodes[REQUESTER].gossip.counters().records_refused, 0);
+    assert_eq!(sim.nodes[REQUESTER].gossip.counters().records_refused, refused_at_start);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use overlay_definitions::bans::is_banned;
 use overlay_wire::definition::{DefinitionId, DefinitionKind};
 
-use super::checks::{reference, require_agreement, wait_until_idle, wait_until_same, wait_until_trials_end};
+use super::checks::{reference, wait_until_idle, wait_until_same, wait_until_trials_end};
 use super::cluster::DefinitionCluster;
 use super::command::Intent;
 use super::texts::{device_key, key_of, number_at};
@@ -65,7 +65,11 @@ pub(crate) fn require_lasting_ban(cluster: &mut DefinitionCluster) -> Result<(),
     cluster.submit(1, Intent::Increase(vec![device], 1));
     wait_until_idle(cluster)?;
     cluster.world.apply(Fault::Heal)?;
-    require_agreement(cluster)?;
+    wait_until_same(cluster)?;
+    wait_until_trials_end(cluster)?;
+    cluster.submit(0, Intent::Accept);
+    wait_until_idle(cluster)?;
+    wait_until_same(cluster)?;
 
     match cluster.honest().find(|(_, gossip)| !is_banned(gossip.definitions(), &lost_key)) {
         Some((host, _)) => Err(cluster.blame(host, ("S35", "has not banned the key of a removed device".to_owned()))),

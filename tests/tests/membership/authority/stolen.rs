@@ -130,6 +130,39 @@ fn retired_key_and_a_member_cannot_take_the_cluster_back() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn rotation_that_members_would_ignore_is_refused() {
+    let Some(lab) = cluster("usedup", 3) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    let stolen = steal_key(&lab);
+    let cluster = cluster_id(&lab.status("h1").unwrap().host.cluster);
+    lab.lab.stop_daemon("h3").unwrap();
+    let mut thief = Impostor::of(&lab.lab, "h3").unwrap();
+
+    // The issuer is off, and later hears only the last of the thief's statements.
+    lab.lab.stop_daemon("h1").unwrap();
+    for number in 1..8_u8 {
+        let retired = vec![CaKey::from_bytes(&[number; 32]).id()];
+        let body = AuthorityBody::Keys { key: *stolen.public().as_bytes(), successor: None, retired };
+        let statement = stolen.record(&cluster, 0, 10 + u64::from(number), &body).unwrap();
+        let is_kept = || {
+            thief.misuse(cluster, stolen.public(), statement.clone()).unwrap();
+            (0..20).for_each(|_| thief.turn());
+            lab.kept_records("h2").ok()?.contains(&statement).then_some(())
+        };
+        wait_for("h2 to keep the statement", LIMIT, is_kept).unwrap();
+    }
+    drop(thief);
+    lab.lab.start_daemon("h1").unwrap();
+    wait_for("h2 to answer", LIMIT, || lab.lab.ctl_ok("h1", &["ping", "h2", "-c", "1"]).ok()).unwrap();
+
+    let (code, text) = lab.refused("h1", &["ca", "rotate"]).unwrap();
+    assert!(code == 5 && text.contains("overlayctl ca recover"), "{code} {text}");
+    assert_eq!(signed_by(&lab, "h1"), stolen.id().to_string());
+    lab.lab.ctl_ok("h1", &["node", "rm", "h3"]).unwrap();
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn one_command_takes_the_cluster_back_from_a_thief() {
     if !can_make_namespaces("recover") {
         return;
