@@ -322,6 +322,8 @@ fn owner_that_had_removed_the_subscriber_is_asked_again() {
 #[test]
 fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
     let mut sim = cluster(10);
+    // While a cluster forms, a record can arrive before its owner's certificate.
+    let refused_at_start = sim.nodes[REQUESTER].gossip.counters().records_refused;
     (sim.loss_percent, sim.delay) = (20, (SECOND / 1000, SECOND / 50));
     let all = |letter| (10..30).map(|last| (last, large(letter, 16 * 1024))).collect::<Vec<_>>();
     assert!(publish(&mut sim, &all("a")).is_empty());
