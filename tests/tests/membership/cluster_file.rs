@@ -132,7 +132,7 @@ fn file_on_trial_is_taken_back_unless_confirmed() {
     cluster.await_export(&empty);
 
     cluster.expect(0, "h1", "apply FILE --confirm 1h");
-    cluster.expect(0, "h1", "diff FILE");
+    cluster.expect(1, "h1", "diff FILE");
     cluster.expect(0, "h1", "changes confirm");
     cluster.expect(5, "h1", "changes rollback");
     cluster.expect(0, "h1", "diff FILE");
@@ -179,8 +179,8 @@ fn trials_are_shown_and_no_command_ends_one_silently() {
     cluster.save("[network.tried]\n[service_definition.web]\nports = [80]");
     cluster.expect(0, "h1", "apply FILE --confirm 1h");
 
-    for line in ["changes", "changes list", "status", "export", "diff FILE"] {
-        let printed = cluster.expect(0, "h2", line).to_lowercase();
+    for (exit, line) in [(0, "changes"), (0, "changes list"), (0, "status"), (0, "export"), (1, "diff FILE")] {
+        let printed = cluster.expect(exit, "h2", line).to_lowercase();
         assert!(printed.contains("on trial") && printed.contains("the network tried"), "{line}: {printed}");
     }
     assert!(cluster.expect(0, "h2", "network show tried").contains("on trial"));

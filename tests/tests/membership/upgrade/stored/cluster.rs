@@ -58,7 +58,10 @@ pub(super) fn restore_with_store(fixture: Fixture) -> Result<Option<(Certified, 
     // The cluster's file of that release describes exactly what each host has in its store.
     let file = fixture.path("cluster.toml").display().to_string();
     for host in HOSTS {
-        lab.ctl_ok(host, &["diff", &file])?;
+        let diff: Value = serde_json::from_slice(&lab.ctl(host, &["--json", "diff", &file])?.stdout)?;
+        // A definition that equals the file but is on trial is listed too.
+        let changes = diff["changes"].as_array().with_context(|| diff.to_string())?;
+        ensure!(changes.iter().all(|change| change["effect"] == "confirmed"), "{host}: {diff}");
         await_output(lab, host, "site settings list", "office")?;
         lab.start_mesh_proxy(host)?;
         check_leases(lab, fixture, host)?;
