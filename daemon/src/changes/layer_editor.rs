@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::process::errors::ended;
 use crate::state::settings::DaemonSettings;
+use crate::storage::UNSAVED_NOTE;
 
 /// Edits the command line's layer.
 #[derive(Debug)]
@@ -77,8 +78,7 @@ impl LayerEditor {
 
     /// The note about a change that is active, but not on disk.
     pub(crate) fn unsaved_note(&self) -> Option<String> {
-        let note = "this host could not save the change, and would restart without it; free some disk space";
-        self.settings.unsaved_layer.lock().is_some().then(|| note.to_owned())
+        self.settings.unsaved_layer.lock().is_some().then(|| UNSAVED_NOTE.to_owned())
     }
 
     /// The policy that this host has of its own once the layer's is dropped.

@@ -34,6 +34,7 @@ use crate::requests::services::edge::EdgeRequests;
 use crate::requests::{done, not_found};
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::DaemonSettings;
+use crate::storage::UNSAVED_NOTE;
 
 /// The most instances, and the most reported refusals, per container.
 const MAX_ATTACHED: usize = 16;
@@ -71,6 +72,10 @@ pub(crate) struct ServiceRequests {
 impl ServiceRequests {
     pub(super) async fn service(&self, request: ServiceRequest) -> Result<Response, ApiError> {
         let services = |list| Ok(Response::Service(Box::new(ServiceResponse::Services(list))));
+        let may_close = matches!(
+            request,
+            ServiceRequest::Deregister { .. } | ServiceRequest::Drain { .. } | ServiceRequest::Maintenance { .. }
+        );
         match request {
             ServiceRequest::List => {
                 let watched = self.service_state.catalogue.load();
@@ -129,7 +134,8 @@ impl ServiceRequests {
             }
         }
         self.director.call(DirectorRequest::Services).await?;
-        Ok(done(true, Vec::new()))
+        let is_unsaved = may_close && !self.in_registry(|registry| Ok(registry.flush())).await?;
+        Ok(done(true, is_unsaved.then(|| UNSAVED_NOTE.to_owned()).into_iter().collect()))
     }
 
     /// Changes this host's registry. The change waits for the disk, without blocking gossip.

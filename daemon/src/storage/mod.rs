@@ -1,7 +1,7 @@
 //! Persistent state: the state directory, files in two slots, and the boot epoch.
 //!
-//! Forwarding needs none of this. If the disk is full, read-only or gone, changes are refused and a problem is reported, but the
-//! current state stays active.
+//! Forwarding needs none of this. If the disk is full, read-only or gone, a problem is reported and changes are refused,
+//! unless they close something. The current state stays active.
 
 mod directory;
 mod epoch;
@@ -15,6 +15,9 @@ mod tests;
 pub(crate) const STATE_FORMATS: u16 = 2;
 /// The file with the last endpoints of this host's devices.
 pub(crate) const DEVICE_CONTACTS: &str = "devices.json";
+/// The note about a change of this host alone that is active, but not on disk.
+pub(crate) const UNSAVED_NOTE: &str =
+    "this host could not save the change, and would restart without it; free some disk space";
 
 pub(crate) use directory::{StateDir, StateFileError};
 pub(crate) use epoch::{BootEpoch, next_boot_epoch, save_boot_epoch};

@@ -263,6 +263,8 @@ pub struct LeaseStore {
     live: BTreeMap<String, Lease>,
     /// Cooling ones, by number.
     cooling: BTreeMap<u64, Lease>,
+    /// The files that still show an ended lease as live, by its number.
+    unsaved_ends: BTreeMap<u64, PathBuf>,
     /// The result of [`Self::labels`], until a lease ends or changes more than its state.
     labels: OnceLock<Arc<OwnLabels>>,
 }
@@ -275,7 +277,13 @@ impl LeaseStore {
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let directory = state_dir.join("leases");
         fs::create_dir_all(&directory).map_err(PlumbingError::file("create", &directory))?;
-        let mut store = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new(), labels: OnceLock::new() };
+        let mut store = Self {
+            directory,
+            live: BTreeMap::new(),
+            cooling: BTreeMap::new(),
+            unsaved_ends: BTreeMap::new(),
+            labels: OnceLock::new(),
+        };
         let directory = &store.directory;
         let entries = fs::read_dir(directory).map_err(PlumbingError::file("list", directory))?;
         for entry in entries {
@@ -397,10 +405,23 @@ impl LeaseStore {
     /// Saves a lease. A lease that starts its cooldown frees its name.
     ///
     /// # Errors
-    /// When the file cannot be written; then the old lease stands.
+    /// When the file cannot be written; then the old lease stands. A lease ends even then, because removing a container may stop an
+    /// attack or free the disk.
     pub fn save(&mut self, lease: Lease) -> Result<(), PlumbingError> {
-        let bytes = serde_json::to_vec_pretty(&lease).expect("a lease serialises");
-        write_durably(&self.path(&lease), &bytes)?;
+        let is_ending = |live: &&Lease| live.id == lease.id && lease.state == LeaseState::Cooling;
+        if let Some(live_file) = self.live.get(&lease.name).filter(is_ending).map(|live| self.path(live)) {
+            self.labels.take();
+            self.live.remove(&lease.name);
+            self.unsaved_ends.insert(lease.id, live_file);
+            self.cooling.insert(lease.id, lease);
+            // The next round tries again, and reports the failure.
+            let _ = self.save_ends();
+            return Ok(());
+        }
+
+        // A new lease may take the file or the addresses of an ended one.
+        self.save_ends()?;
+        self.write(&lease)?;
         if lease.state != LeaseState::Cooling {
             let before = self.live.insert(lease.name.clone(), lease.clone());
             if let (None, Some(labels)) = (&before, self.labels.get_mut()) {
@@ -412,15 +433,25 @@ impl LeaseStore {
             }
             return Ok(());
         }
-        self.labels.take();
-        let before = self.live.get(&lease.name).filter(|live| live.id == lease.id).map(|live| self.path(live));
-        let name = lease.name.clone();
         self.cooling.insert(lease.id, lease);
-        if let Some(path) = before {
-            self.live.remove(&name);
-            self.delete(&path)?;
+        Ok(())
+    }
+
+    /// Saves the ends of leases that the disk lacks. Until then a restart ends them again, because their links are gone.
+    ///
+    /// # Errors
+    /// When a file cannot be written or removed.
+    pub(crate) fn save_ends(&mut self) -> Result<(), PlumbingError> {
+        while let Some((id, live_file)) = self.unsaved_ends.first_key_value() {
+            self.cooling.get(id).map_or(Ok(()), |lease| self.write(lease))?;
+            self.delete(live_file)?;
+            self.unsaved_ends.pop_first();
         }
         Ok(())
+    }
+
+    fn write(&self, lease: &Lease) -> Result<(), PlumbingError> {
+        write_durably(&self.path(lease), &serde_json::to_vec_pretty(lease).expect("a lease serialises"))
     }
 
     /// Moves timestamps that lie in the future, as after the clock was set back, to `now`. Otherwise cooldowns and timeouts would not end
@@ -608,6 +639,26 @@ mod tests {
         assert!(again.live("a").is_none());
         assert_eq!(again.iter().count(), 1);
         assert!(!dir.path().join("leases/ova.json").exists());
+    }
+
+    #[test]
+    fn lease_ends_on_a_failing_disk_and_is_saved_before_the_next_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = LeaseStore::open(dir.path()).unwrap();
+        let (first, second) = (lease("a", LeaseState::Committed), Lease { id: 2, ..lease("a", LeaseState::Committed) });
+        let ended = Lease { state: LeaseState::Cooling, ..first.clone() };
+        store.save(first).unwrap();
+        // A directory in the way makes the write fail, even for root.
+        let obstacle = store.path(&ended);
+        fs::create_dir(&obstacle).unwrap();
+
+        store.save(ended.clone()).unwrap();
+        assert!(store.live("a").is_none());
+        store.save(second.clone()).unwrap_err();
+
+        fs::remove_dir(obstacle).unwrap();
+        store.save(second.clone()).unwrap();
+        assert_eq!(LeaseStore::open(dir.path()).unwrap().iter().collect::<Vec<_>>(), [&second, &ended]);
     }
 
     #[test]

@@ -87,21 +87,47 @@ fn full_bgp_table_costs_no_memory_and_its_private_networks_still_count() -> Resu
     Ok(())
 }
 
+/// Delays each of a daemon's syncs, until the result is dropped.
+fn slow_disk(lab: &Lab, host: &str, seconds: u32) -> Result<Background> {
+    provide("strace")?;
+    let pid = lab.daemon_pid(host)?.to_string();
+    let delay = format!("inject=fsync,fdatasync:delay_enter={seconds}s");
+    let mut strace = Command::new("strace");
+    strace.args(["-qq", "-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", &delay, "-p", &pid]);
+    let tracer = Background(strace.spawn()?);
+
+    let is_traced = || {
+        let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+        let has_tracer = |text: String| !text.contains("TracerPid:\t0");
+        threads.all(|thread| fs::read_to_string(thread.path().join("status")).is_ok_and(has_tracer)).then_some(())
+    };
+    wait_for("strace", LIMIT, is_traced)?;
+    Ok(tracer)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn change_that_a_slow_member_has_not_confirmed_exits_with_10() -> Result<()> {
+    let Some(cluster) = cluster("slowack")? else { return Ok(()) };
+    let lab = &cluster.lab;
+
+    let tracer = slow_disk(lab, "h2", 120)?;
+    let (exit, printed) = cluster.refused("h1", &["service", "add", "web", "--port", "80"])?;
+    assert!(exit == 10 && printed.contains("not active on h2"), "{exit}: {printed}");
+    drop(tracer);
+
+    wait_for("the problem to end", LIMIT, || lab.ctl_ok("h2", &["status", "--check"]).ok())?;
+    lab.ctl_ok("h1", &["service", "add", "api", "--port", "80"]).map(drop)
+}
+
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn status_names_the_disk_while_a_container_waits_for_it() -> Result<()> {
     let Some(cluster) = cluster("fsync")? else { return Ok(()) };
-    provide("strace")?;
     let lab = &cluster.lab;
-    let pid = lab.daemon_pid("h1")?.to_string();
     let namespace = lab.add_namespace("slow")?;
 
-    let mut strace = Command::new("strace");
-    strace.args(["-qq", "-f", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:delay_enter=8s", "-p", &pid]);
-    let tracer = Background(strace.spawn()?);
-    let is_traced =
-        || fs::read_to_string(format!("/proc/{pid}/status")).ok().filter(|text| !text.contains("TracerPid:\t0"));
-    wait_for("strace", LIMIT, is_traced)?;
+    let tracer = slow_disk(lab, "h1", 8)?;
     let program = lab.program(lab.host("h1")?, "overlayctl");
     let mut attach = lab.command("h1", &[&program, "endpoint", "add", namespace.namespace()])?;
     let _attach = Background(attach.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);

@@ -186,6 +186,22 @@ impl ServiceRegistry {
         self.change_with(change, write)
     }
 
+    /// Like [`Self::change`], for a change that takes traffic away from an instance if `is_closing`. That may be needed to stop an
+    /// attack, so a failing disk leaves it to [`Self::flush`].
+    fn change_or_close<T>(
+        &self,
+        is_closing: bool,
+        change: impl FnOnce(&mut RegistryState) -> Result<T, RegistryError>,
+    ) -> Result<T, RegistryError> {
+        self.change_with(change, |file, saved| match write(file, saved) {
+            Err(_) if is_closing => {
+                self.is_unsaved.store(true, Relaxed);
+                Ok(())
+            }
+            outcome => outcome,
+        })
+    }
+
     fn change_with<T>(
         &self,
         change: impl FnOnce(&mut RegistryState) -> Result<T, RegistryError>,
@@ -227,16 +243,18 @@ impl ServiceRegistry {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Saves changes that were not written at once, such as check results.
-    pub(crate) fn flush(&self) {
+    /// Saves changes that were not written at once, such as check results. Returns whether the disk has them all.
+    pub(crate) fn flush(&self) -> bool {
+        let mut file = self.file.lock();
         if self.is_unsaved.swap(false, Relaxed) {
-            let mut file = self.file.lock();
             let saved = save(&self.state.lock(), Instant::now());
             if let Err(error) = write(&mut file, &saved) {
                 self.is_unsaved.store(true, Relaxed);
                 tracing::debug!(cause = %error, "the state of checks is not kept for now");
+                return false;
             }
         }
+        true
     }
 
     /// Registers or replaces an instance, and returns whether it is new.
@@ -264,9 +282,9 @@ impl ServiceRegistry {
     /// Removes an instance.
     ///
     /// # Errors
-    /// When it is unknown or set by the configuration file, or saving fails.
+    /// When it is unknown or set by the configuration file.
     pub(crate) fn deregister(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
-        self.change(|state| {
+        self.change_or_close(true, |state| {
             let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
             by.may_change(entry)?;
             if entry.origin == RegistrationSource::File {
@@ -282,9 +300,7 @@ impl ServiceRegistry {
         id: &str,
         change: impl FnOnce(&mut RegistryEntry) -> Result<T, RegistryError>,
     ) -> Result<T, RegistryError> {
-        self.change(|state| {
-            change(state.entries.get_mut(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?)
-        })
+        self.change(|state| change(instance_mut(state, id)?))
     }
 
     /// Adds a check to an instance, replacing any with the same id.
@@ -356,7 +372,8 @@ impl ServiceRegistry {
     /// # Errors
     /// When the instance is unknown, or saving fails.
     pub(crate) fn set_draining(&self, id: &str, draining: bool) -> Result<(), RegistryError> {
-        self.with(id, |entry| {
+        self.change_or_close(draining, |state| {
+            let entry = instance_mut(state, id)?;
             (entry.draining, entry.ending) = (draining, None);
             Ok(())
         })
@@ -372,17 +389,17 @@ impl ServiceRegistry {
         id: Option<&str>,
         reason: Option<String>,
     ) -> Result<(), RegistryError> {
-        match id {
-            Some(id) => self.with(id, |entry| {
-                by.may_change(entry)?;
-                entry.maintenance = reason;
-                Ok(())
-            }),
-            None => self.change(|state| {
-                state.maintenance = reason;
-                Ok(())
-            }),
-        }
+        self.change_or_close(reason.is_some(), |state| {
+            match id {
+                Some(id) => {
+                    let entry = instance_mut(state, id)?;
+                    by.may_change(entry)?;
+                    entry.maintenance = reason;
+                }
+                None => state.maintenance = reason,
+            }
+            Ok(())
+        })
     }
 
     /// Forgets the services that have left the configuration, so that their removal does not reach another cluster.
@@ -610,6 +627,10 @@ fn change_checks(
     change(&mut next.checks);
     let (next, origin) = (next.complete()?, entry.origin);
     insert(state, next, origin, by).map(drop)
+}
+
+fn instance_mut<'a>(state: &'a mut RegistryState, id: &str) -> Result<&'a mut RegistryEntry, RegistryError> {
+    state.entries.get_mut(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))
 }
 
 fn unknown(what: &'static str, name: &str) -> RegistryError {

@@ -10,6 +10,7 @@ use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::health::events::EventLog;
 use crate::requests::done;
 use crate::sites::SiteState;
+use crate::storage::UNSAVED_NOTE;
 
 #[derive(Debug)]
 pub(crate) struct PortRequests {
@@ -39,7 +40,7 @@ impl PortRequests {
                 }
                 let mut notes: Vec<String> = gone.iter().map(|port| format!("{port} is no longer published")).collect();
                 if is_unsaved {
-                    notes.push("this host could not save the change, and would restart without it".to_owned());
+                    notes.push(UNSAVED_NOTE.to_owned());
                 }
                 Ok(done(!gone.is_empty(), notes))
             }

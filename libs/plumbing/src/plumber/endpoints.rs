@@ -197,7 +197,7 @@ impl EndpointManager {
         outcome: &mut ReconcileOutcome,
     ) {
         let now = SystemTime::now();
-        if let Err(error) = self.leases.clamp_timestamps(now) {
+        if let Err(error) = self.leases.save_ends().and_then(|()| self.leases.clamp_timestamps(now)) {
             outcome.report(&error);
         }
         let of_proxy = self.leases.of_absent_proxy().map(|lease| lease.id);

@@ -138,6 +138,7 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
     fleet.0.join("h2", "h1")?;
     lab.add_container("h1", "c1")?;
 
+    let instance = format!("instance add web {}:80 --id one", fleet.0.address("h1c1")?);
     let forward = format!("nat add 8080 {}:80", fleet.0.address("h1c1")?);
     let opening = [
         "proxy add edge --hosts h1",
@@ -147,6 +148,7 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
         "site add tried.test --to web --confirm 1h",
         "route add 192.168.7.0/24",
         &forward,
+        &instance,
         ADD_PHONE,
     ];
     for line in opening {
@@ -161,6 +163,8 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
         "device rm phone",
         "route rm 192.168.7.0/24",
         "nat rm 8080",
+        "instance drain one",
+        "instance rm one",
         "node rm h2",
     ];
     for line in closing {
@@ -168,6 +172,9 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
         fleet.says(0, "h1", &format!("--refuse-opening {line}"), "could not save")?;
     }
     disk.fill()?;
+    let endpoint = lab.view("h1c1")?.namespace().to_owned();
+    fleet.expect(0, "h1", &format!("endpoint rm {endpoint}"))?;
+    ensure!(!fleet.expect(0, "h1", "endpoint list")?.contains(&endpoint), "it is still listed");
     fleet.says(1, "h1", "site add new.test --to web", "No space left")?;
 
     lab.stop_daemon("h2")?;
@@ -186,6 +193,7 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
     let has_returned =
         ["tried.test", "gone.test", "device.phone", "host.h2", "8080"].iter().any(|it| export.contains(it));
     ensure!(export.contains("private = true") && !has_returned, "{export}");
+    fleet.expect(5, "h1", "instance rm one")?;
     fleet.expect(0, "h1", "site rm open.test")?;
     fleet.expect(0, "h1", "proxy rm edge").map(drop)
 }
