@@ -112,8 +112,9 @@ fn change_that_a_slow_member_has_not_confirmed_exits_with_10() -> Result<()> {
     let lab = &cluster.lab;
 
     let tracer = slow_disk(lab, "h2", 120)?;
-    let (exit, printed) = cluster.refused("h1", &["service", "add", "web", "--port", "80"])?;
-    assert!(exit == 10 && printed.contains("not active on h2"), "{exit}: {printed}");
+    let output = lab.ctl("h1", &["service", "add", "web", "--port", "80"])?;
+    let names_it = String::from_utf8_lossy(&output.stdout).contains("not active on h2");
+    assert!(output.status.code() == Some(10) && names_it, "{output:?}");
     drop(tracer);
 
     wait_for("the problem to end", LIMIT, || lab.ctl_ok("h2", &["status", "--check"]).ok())?;

@@ -72,7 +72,7 @@ pub(in crate::gossip) struct PullScheduler {
     sessions: BTreeMap<HostId, PullSession>,
     pulled: BTreeMap<HostId, CompletedPull>,
     staging: StagedVersions,
-    merged: Vec<MergedOffer>,
+    merged: BTreeMap<HostId, MergedOffer>,
     /// The members that a change on this host waits for.
     consulted: BTreeSet<HostId>,
     lags: LagTracker,
@@ -87,7 +87,7 @@ impl PullScheduler {
             sessions: BTreeMap::new(),
             pulled: BTreeMap::new(),
             staging: StagedVersions::default(),
-            merged: Vec::new(),
+            merged: BTreeMap::new(),
             consulted: BTreeSet::new(),
             lags: LagTracker::default(),
         }
@@ -210,8 +210,11 @@ impl PullScheduler {
         self.staging.untimed.remove(&trial_id).is_some()
     }
 
+    /// Returns an offer that may be acknowledged. A finished pull is not enough: if another member has supplied the sender's trial
+    /// too, it stays staged until that member has told the time left.
     pub(super) fn poll_merged(&mut self) -> Option<MergedOffer> {
-        self.merged.pop()
+        let host = self.merged.keys().copied().find(|host| !self.staging.has_version_by(*host))?;
+        self.merged.remove(&host)
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -244,7 +247,7 @@ impl PullScheduler {
 
             if !reasons.is_consultation && (is_same || pulled.is_some()) {
                 let has_refused = !is_same && pulled.is_some_and(|pulled| pulled.has_refused);
-                self.merged.extend(reasons.ack.map(|number| MergedOffer { host, number, has_refused }));
+                self.merged.extend(reasons.ack.map(|number| (host, MergedOffer { host, number, has_refused })));
             } else if self.may_start(replica, host) {
                 let session = PullSession {
                     pull: DefinitionPull::new(transport.rng.next_u32(), now),
@@ -308,7 +311,7 @@ impl PullScheduler {
             self.lags.note_success(host, replica.signers());
         }
 
-        self.merged.extend(reasons.ack.map(|number| MergedOffer { host, number, has_refused }));
+        self.merged.extend(reasons.ack.map(|number| (host, MergedOffer { host, number, has_refused })));
         if let Some(digest) = reasons.digest {
             self.pulled.insert(host, CompletedPull { digest, trust_epoch, at: now, has_refused });
         }

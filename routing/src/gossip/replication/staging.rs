@@ -27,6 +27,10 @@ impl StagedVersions {
         self.bytes
     }
 
+    pub(super) fn has_version_by(&self, author: HostId) -> bool {
+        self.entries.values().any(|entry| entry.version().author.host == author)
+    }
+
     pub(super) fn insert(&mut self, supplier: HostId, entry: DefinitionEntry) {
         self.suppliers.insert(supplier);
         self.untimed.extend(entry.trial_id().map(|id| (id, supplier)));
@@ -109,6 +113,7 @@ mod tests {
         staging.handle_pull_finished(&mut replica, unknowing);
         let names: Vec<_> = replica.definitions().all().map(|entry| entry.key().name.as_str()).collect();
         assert_eq!(names, ["lasting.test"]);
+        assert!(staging.has_version_by(knowing) && !staging.has_version_by(unknowing));
 
         staging.handle_pull_finished(&mut replica, knowing);
         assert_eq!(replica.definitions().all().count(), 2);

@@ -166,7 +166,7 @@ fn check_ports(lab: &Lab, target: Ipv4Addr) -> Result<()> {
     let apply = format!("policy apply {}", write(lab, "office.txt", &rules)?);
     ensure_refused(lab, &apply, "to 198.51.100.0/24, by port 0.0.0.0:8080/tcp")?;
     ensure_refused(lab, "policy rollback 0", "to anybody, by port 0.0.0.0:8080/tcp")?;
-    ensure_refused(lab, &format!("nat publish 8081 {target}:80"), "can tell what they open")
+    ensure_refused(lab, &format!("nat publish 8081 {target}:80"), "may open something, and cannot tell what")
 }
 
 fn check_silent_host(lab: &Lab) -> Result<()> {

@@ -48,7 +48,7 @@ fn passwords_certificates_and_authorities_load_or_the_advice_converts_them() -> 
 
     let find = || lab.status("h1").ok()?.problems.into_iter().find(|problem| problem.why.contains("Traefik"));
     let advice = wait_for("the advice", MAX_WAIT, find)?.0.next;
-    let path_on_host = advice.split('\'').find(|word| word.ends_with("acme.json")).context("no path")?;
+    let path_on_host = advice.split(['\'', ' ', '`']).find(|word| word.ends_with("acme.json")).context("no path")?;
     follow(&advice.replace(path_on_host, &path.to_string_lossy()))?;
 
     // The sample's dates need not fit this machine's clock.

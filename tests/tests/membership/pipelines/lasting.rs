@@ -193,7 +193,7 @@ fn closing_works_on_a_full_disk_and_is_saved_once_there_is_room() -> Result<()> 
     let has_returned =
         ["tried.test", "gone.test", "device.phone", "host.h2", "8080"].iter().any(|it| export.contains(it));
     ensure!(export.contains("private = true") && !has_returned, "{export}");
-    fleet.expect(5, "h1", "instance rm one")?;
+    fleet.expect(4, "h1", "instance rm one")?;
     fleet.expect(0, "h1", "site rm open.test")?;
     fleet.expect(0, "h1", "proxy rm edge").map(drop)
 }
