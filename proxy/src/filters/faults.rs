@@ -80,7 +80,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn fault_is_reported_until_it_is_removed() {
         for (kind, keys, remedy) in [
-            (Kind::Site, "fault.status = 500", "site set 'web' --unset fault"),
+            (Kind::Site, "fault.status = 500", "site set web --unset fault"),
             (Kind::Site, "[[rule]]\npath = '/a'\nfault.status = 500", "from the rule"),
             (Kind::Gateway, "fault.status = 500", "RoutePolicy"),
             (Kind::Mesh, "fault.status = 500", "service set web --unset fault"),

@@ -145,7 +145,7 @@ fn appliance_is_verified_unless_the_site_says_otherwise() -> Result<()> {
 
     edge.ctl(&format!("site add box.test --to https://{OUTSIDE}:5001"))?;
     edge.await_verdict("GET box.test", refused)?;
-    await_output(&edge, "h1", "status", "overlayctl site set 'box.test' --set tls.verify=false")?;
+    await_output(&edge, "h1", "status", "overlayctl site set box.test --set tls.verify=false")?;
 
     for (change, verdict) in [
         (format!("--set tls.ca=@{ca}").as_str(), SERVED),
