@@ -117,7 +117,7 @@ impl DefinitionRequests {
         DefinitionList { definitions: definitions.collect(), notes, on_trial, rights }
     }
 
-    /// Names what commands have set on this host alone, which is no definition.
+    /// Names the settings that commands have made on this host alone. They are not definitions.
     async fn note_on_own_settings(&self) -> Option<String> {
         let published = self.plumbing.read(|plumber| plumber.published()).await.unwrap_or_default();
         let is_forward = |port: &&PublishedPort| {

@@ -1,4 +1,4 @@
-//! What was removed stays removed, and exit code 0 means that a change is active.
+//! Tests that removals last, and that exit code 0 means that a change is active.
 
 use overlay_tests::Disk;
 
